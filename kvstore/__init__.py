@@ -1,8 +1,17 @@
 """An etcd-compatible coordination store. Applications use kvstore.client, kvstore.discovery and kvstore.testing."""
 
+import sys
+
 
 def __getattr__(name: str) -> str:
     """Loads `__version__` on first use, because the storage process imports this package and must stay small."""
+    if name == "Client":
+        advice = "use `from kvstore.client.sync import Client`, or `from kvstore.client import Client` with asyncio"
+        # An import statement discards the message of an AttributeError, and hasattr() accepts no other exception.
+        importer = sys._getframe().f_back
+        if importer is not None and importer.f_code.co_name == "_handle_fromlist":
+            raise ImportError(f"cannot import name {name!r} from {__name__!r}: {advice}", name=__name__)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}: {advice}")
     if name != "__version__":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from kvstore.version import VERSION

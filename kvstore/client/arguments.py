@@ -10,6 +10,8 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from google.protobuf.message import Message
 
+from kvstore.client.rpc._hints import argument_advice
+
 Made = TypeVar("Made", bound=Message)  # the message that a builder returns
 Given = ParamSpec("Given")  # the parameters of a builder
 Owner = TypeVar("Owner")  # the class of a decorated method
@@ -23,7 +25,16 @@ def to_bytes(text: str | bytes) -> bytes:
         return text
     if isinstance(text, str):
         return text.encode(errors="surrogateescape")
-    raise TypeError(f"a key or value is str or bytes, not {type(text).__name__}")
+    raise _not_text(text)
+
+
+def _not_text(given: object) -> TypeError:
+    problem = f"a key or value is str or bytes, not {type(given).__name__}"
+    if isinstance(given, int | float):
+        problem += ": convert it with `str(value)`"
+    elif isinstance(given, dict | list):
+        problem += ": to store a value as JSON, use `client.put_json(key, value)`"
+    return TypeError(problem)
 
 
 def to_text(key: bytes) -> str:
@@ -74,7 +85,14 @@ def method_made_from(
     ) -> Callable[Concatenate[Owner, Given], Coroutine[Any, Any, Result]]:
         @functools.wraps(method)
         async def wrapper(self: Owner, /, *arguments: Given.args, **named: Given.kwargs) -> Result:
-            return await method(self, build(*arguments, **named))
+            try:
+                request = build(*arguments, **named)
+            except TypeError as error:
+                # Python's message names the builder, which the user did not call.
+                problem = str(error).replace(f"{build.__name__}()", f"{method.__name__}()")
+                error.args = (problem + argument_advice(method.__name__, len(arguments), named),)
+                raise
+            return await method(self, request)
 
         _show_arguments(wrapper, build, method)
         return wrapper

@@ -3,7 +3,10 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from kvstore.client.recipes.methods import RecipeMethods
+from kvstore.client.rpc import _hints
 
 
 class Client(RecipeMethods):
@@ -49,3 +52,9 @@ class Client(RecipeMethods):
     - `shuffle` (default True) tries the endpoints in random order, which spreads clients across the members. With
       False, they are tried in the given order.
     - `entropy` (default: a new `random.Random`) is the random number generator for shuffling."""
+
+    if not TYPE_CHECKING:
+        __enter__ = _hints.MissingEnter()
+
+        def __getattr__(self, name):
+            return _hints.missing_client_attribute(self, name, super())

@@ -40,12 +40,12 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 
 def _build_settings(build: Callable[..., Settings], /, *arguments: object, **named: object) -> Settings:
     """Calls `build`, but first rejects `host` and `port`, which other etcd clients take, with an example."""
+    advice = 'pass HOST:PORT as one string, as in Client("127.0.0.1:2379")'
+    if len(arguments) > 1:
+        raise TypeError(f"Client() takes 1 positional argument but {len(arguments)} were given: {advice}")
     for name in ("host", "port"):
         if name in named:
-            raise TypeError(
-                f"Client() got an unexpected keyword argument {name!r}: "
-                'pass HOST:PORT as one string, as in Client("127.0.0.1:2379")'
-            )
+            raise TypeError(f"Client() got an unexpected keyword argument {name!r}: {advice}")
     return build(*arguments, **named)
 
 
@@ -161,7 +161,8 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         The keys are selected as in `get()`. `start_revision` is the first revision to deliver. With 0, delivery starts
         when the server confirms the watch (see `Watch.created()`). `prev_kv=True` adds the previous values. `no_put`
         and `no_delete` omit events of that type. With `progress_notify=True`, the server reports the current revision
-        to an idle watch about every ten minutes. The watch starts when it is first read."""
+        to an idle watch about every ten minutes. The watch starts when its `async with` block is entered, or else
+        when it is first read."""
         first, end = key_range(key, range_end=range_end, prefix=prefix, from_key=from_key)
         filters = [pb.WatchCreateRequest.NOPUT] * no_put + [pb.WatchCreateRequest.NODELETE] * no_delete
         request = pb.WatchCreateRequest(

@@ -6,9 +6,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import starmap
 from operator import attrgetter
-from typing import TYPE_CHECKING, Literal, NoReturn
+from typing import TYPE_CHECKING, Literal
 
 from kvstore.client.arguments import to_text
+from kvstore.client.rpc._hints import MissingField
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb import mvccpb_pb2 as mvccpb
 
@@ -42,21 +43,11 @@ class Entry(KeyValue):
     key: str  # type: ignore[assignment]
 
 
-class _MissingValue:
-    """Explains that RangeResult has no `value`, which users of other etcd clients expect. A `__getattr__` method would
-    slow down the access to every field, and a property would appear in the reference."""
-
-    def __get__(self, instance: object, owner: type | None = None) -> NoReturn:
-        raise AttributeError(
-            "'RangeResult' object has no attribute 'value': use client.value(key) to read one value, "
-            "or result.kvs[0].value (kvs is empty if the key does not exist)"
-        )
-
-
 @dataclass(slots=True)
 class RangeResult:
     """The result of `get()`. `revision` is the store's current revision, even if an older one was read. `count` is the
-    number of keys in the range, regardless of the limit and filters."""
+    number of keys in the range, regardless of the limit and filters. The result is true even if no key was found, so
+    test `kvs`. To read one value, use `value()` instead of `get()`."""
 
     revision: int
     kvs: list[KeyValue]
@@ -65,7 +56,9 @@ class RangeResult:
     header: Header = field(default_factory=Header)
 
     if not TYPE_CHECKING:  # Type checkers must still report the attribute as missing.
-        value = _MissingValue()
+        value = MissingField(
+            "use client.value(key) to read one value, or result.kvs[0].value (kvs is empty if the key does not exist)"
+        )
 
 
 @dataclass(slots=True)
@@ -109,6 +102,10 @@ class Event:
     kv: KeyValue
     prev_kv: KeyValue | None = None
 
+    if not TYPE_CHECKING:
+        key = MissingField("use `event.kv.key`")
+        value = MissingField("use `event.kv.value`")
+
 
 @dataclass(slots=True)
 class WatchBatch:
@@ -120,6 +117,10 @@ class WatchBatch:
     events: list[Event]
     is_progress: bool = False
     header: Header = field(default_factory=Header)
+
+    if not TYPE_CHECKING:
+        key = MissingField("a watch yields batches; use `for event in batch.events: print(event.kv.key)`")
+        value = MissingField("a watch yields batches; use `for event in batch.events: print(event.kv.value)`")
 
 
 @dataclass(slots=True)

@@ -15,7 +15,7 @@ import os
 import sys
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from types import EllipsisType
-from typing import Any, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast, overload
 
 from kvstore import client as aio
 from kvstore.client.arguments import constructed_from
@@ -23,6 +23,7 @@ from kvstore.client.recipes import _job_thread, singleton
 from kvstore.client.recipes.holds import NO_SITE, Attempt
 from kvstore.client.requests import Key
 from kvstore.client.results import Entry, KeyValue, WatchBatch
+from kvstore.client.rpc import _hints
 from kvstore.client.rpc.caller import Caller
 from kvstore.client.rpc.update import Update
 from kvstore.client.threads._shutdown import Closer
@@ -291,6 +292,11 @@ class Client(BlockingContext[aio.Client], of=aio.Client):
 
     caller: Caller = shown(aio.Client.caller)
     endpoints: list[str] = shown(aio.Client.endpoints)
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name):
+            return _hints.missing_client_attribute(self, name, super())
 
     def __exit__(self, *raised: Any) -> None:
         self.close()

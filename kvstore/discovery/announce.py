@@ -15,6 +15,7 @@ from typing import Any, Self
 
 from kvstore.client import Client, ClientError, Compare, NoLeader, Op, Unreachable
 from kvstore.client.recipes._life_cycle import LifeStatus
+from kvstore.client.rpc._hints import WarnsIfUnused
 from kvstore.client.threads.cancellation import race, spawn, stop
 from kvstore.discovery.background import Background, Endpoints
 from kvstore.discovery.listener import Listener
@@ -35,7 +36,7 @@ NOT_LISTENING_WARNING_S = 30.0
 log = logging.getLogger(__name__)
 
 
-class announce(Background):
+class announce(Background, WarnsIfUnused):
     """Announces this process as an instance of a service for the duration of a block, so that routers send requests to
     it. Use `async with announce("web", port=9000)`, or a plain `with` if there is no event loop.
 
@@ -117,11 +118,19 @@ class announce(Background):
         self._registration: Registration | None = None
         self._is_shared = False  # whether another worker holds the announcement
         self._ttl_ms = round(ttl_s * 1000)
-        self._termination = Termination(self._on_sigterm)
+        self._termination = Termination()
+        call = (
+            f"announce({service!r}, address={address!r})"
+            if address
+            else f"announce({service!r}, port={port})"
+        )
+        self._unused_warning = (
+            f"{service} was never announced: use `with {call}:` (or `async with`), or `{call}.start()`"
+        )
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()
-        self._termination.intercept()
+        self._termination.intercept(self._on_sigterm)
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
@@ -134,7 +143,8 @@ class announce(Background):
     def __enter__(self) -> Self:
         super().__enter__()
         try:
-            self._termination.intercept()  # Only the main thread can install a signal handler.
+            # Only the main thread can install a signal handler.
+            self._termination.intercept(self._on_sigterm)
         except BaseException:
             self.__exit__(None, None, None)
             raise
@@ -151,7 +161,7 @@ class announce(Background):
         """Announces the instance in the background until `stop()` is called, and returns this object without waiting
         for the store. Errors are logged and retried. This method is not a coroutine, even with asyncio."""
         super().start()
-        self._termination.intercept()
+        self._termination.intercept(self._on_sigterm)
         return self
 
     def stop(self) -> None:
@@ -191,6 +201,7 @@ class announce(Background):
             self._task.get_loop().call_soon_threadsafe(want_drained)
 
     def _work(self, client: Client) -> Coroutine[Any, Any, None]:
+        self._unused_warning = ""
         self._is_ending = asyncio.Event()
         self._caller = client.caller
         # drain() replaces this with a draining instance.

@@ -26,7 +26,8 @@ class Instances(Background, LocalCopy, Sequence[Instance]):
 
     `endpoints` is the store's endpoints, or an existing client. Entering the block waits until the list is loaded, but
     no longer than `wait_s`. After a timeout, the list is empty until the store responds. After `start()`, the
-    first read waits instead, unless the store is unreachable.
+    first read waits instead, unless the store is unreachable. Reading a list that was never entered or started raises
+    `RuntimeError`.
 
     Changes arrive within milliseconds. While no member is reachable, the list keeps the last known instances. In a
     forked process, the list reconnects when it is first read.
@@ -36,6 +37,7 @@ class Instances(Background, LocalCopy, Sequence[Instance]):
         super().__init__(endpoints, wait_s)
         self.service = service
         self._ready: tuple[Instance, ...] = ()
+        self._was_opened = False
 
     def _work(self, client: Client) -> Coroutine[Any, Any, None]:
         def update(directory: Directory, changed: object) -> None:
@@ -48,6 +50,7 @@ class Instances(Background, LocalCopy, Sequence[Instance]):
 
     def _begin_work(self) -> None:
         super()._begin_work()
+        self._was_opened = True
         self._detach_when_canceled(self._task)
 
     async def _reopen(self) -> None:
@@ -67,6 +70,12 @@ class Instances(Background, LocalCopy, Sequence[Instance]):
         return LifeStatus("running" if self._first_load.is_over else "starting")
 
     def _current(self) -> tuple[Instance, ...]:
+        if not self._was_opened:
+            call = f"Instances({self.service!r})"
+            raise RuntimeError(
+                f"{call} is not open: use `with {call} as instances:` (or `async with`), "
+                f"or `instances = {call}.start()`"
+            )
         self._before_read()
         if self._is_started and self._blocks:
             self._first_load.block(has_fallback=bool(self._ready))

@@ -13,13 +13,12 @@ class Termination:
     """Intercepts the first SIGTERM, calls `on_signal` instead of the application's handler, and sends the signal again
     when resume() is called. A second SIGTERM is not delayed."""
 
-    def __init__(self, on_signal: Callable[[], None]) -> None:
-        self._on_signal = on_signal
+    def __init__(self) -> None:
         self._pid = 0  # the process in which the next signal is intercepted
         self._is_pending = False
         self.is_received = False
 
-    def intercept(self) -> None:
+    def intercept(self, on_signal: Callable[[], None]) -> None:
         """Installs the handler, if this is the main thread and the application has a handler that can be delayed. An
         event loop's handler cannot be delayed, because the loop learns of the signal through a file descriptor.
         """
@@ -35,7 +34,7 @@ class Termination:
         def handle(number: int, frame: FrameType | None) -> None:
             if self._pid == os.getpid() and not self.is_received:
                 self.is_received = self._is_pending = True
-                self._on_signal()
+                on_signal()
             else:
                 self._is_pending = False
                 previous(number, frame)

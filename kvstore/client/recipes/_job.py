@@ -15,6 +15,7 @@ from kvstore.client.errors import ClientClosed, ClientError
 from kvstore.client.recipes._life_cycle import LifeStatus
 from kvstore.client.recipes._periods import Periods
 from kvstore.client.recipes.election import Leadership
+from kvstore.client.rpc._hints import WarnsIfUnused
 from kvstore.client.threads import _shutdown
 from kvstore.client.threads.cancellation import spawn
 from kvstore.shared.backoff import Backoff
@@ -23,7 +24,7 @@ log = logging.getLogger("kvstore.client.jobs")
 Function = Callable[[Leadership], Awaitable[object]]
 
 
-class Job:
+class Job(WarnsIfUnused):
     """A background job from `leader_job()` or `periodic_job()`. `async with` starts it on entry and stops it on exit.
     Closing the client or exiting the process also stops it. A forked process must call `start()` itself.
 
@@ -39,6 +40,11 @@ class Job:
         self._periods = None if period_s is None else Periods(period_s)
         self._period_s = period_s or 0.0
         self._runner: Runner | None = None
+        name = getattr(function, "__name__", type(function).__name__)
+        self._unused_warning = (
+            f"the job that calls {name} was never started: "
+            "use `with job:` (or `async with`), or `job.start()`"
+        )
 
     async def __aenter__(self) -> Self:
         return self.start()
@@ -75,6 +81,7 @@ class Job:
         """Returns the new runner, or None if the job is started already."""
         if self._runner is not None and self.status.state != "stopped" and not self._runner.is_stopping:
             return None
+        self._unused_warning = ""
         self._runner = Runner(self._candidacy(), function, self._periods)
         return self._runner
 

@@ -10,6 +10,7 @@ from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import ClientClosed, ClientError
 from kvstore.client.recipes.view import View
+from kvstore.client.rpc._hints import WarnsIfUnused
 from kvstore.client.rpc.repeat import until_known
 from kvstore.client.threads.cancellation import finish, spawn, stop
 from kvstore.client.threads.resource import Resource
@@ -40,7 +41,7 @@ class Group:
         return View(self._client, self._prefix, lambda kv: kv.lease != 0)
 
 
-class GroupMember(Resource):
+class GroupMember(Resource, WarnsIfUnused):
     """This process's membership in a group. If the store is unreachable for longer than the lease's TTL, the process
     drops out of the group. It rejoins automatically when the store is reachable again. Closing the client or
     exiting the process leaves the group immediately."""
@@ -52,8 +53,12 @@ class GroupMember(Resource):
         self._ttl_s = ttl_s
         self._joined = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        self._unused_warning = (
+            f"{to_text(key)!r} never joined its group: use `with group.join(name):` (or `async with`)"
+        )
 
     async def _open(self) -> None:
+        self._unused_warning = ""
         joined = self._joined = asyncio.Event()
         self._task = spawn(self._stay_joined(), f"member {self._key!r}")
         self._task.add_done_callback(lambda _: joined.set())

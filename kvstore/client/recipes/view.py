@@ -150,10 +150,17 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
                 to_text(self._prefix),
             )
         if self._task is None:
-            raise RuntimeError(
-                f"the view of {to_text(self._prefix)!r} is not open: use `async with view` or `await view.open()`"
-            )
+            raise RuntimeError(self._not_open())
         return self._state.snapshot
+
+    def _not_open(self) -> str:
+        return (
+            f"the view of {to_text(self._prefix)!r} is not open: use `async with view` or `await view.open()`"
+        )
+
+    def _warn_unless_opened(self) -> None:
+        if self._task is None:
+            log.warning("changes() is waiting, because %s", self._not_open())
 
     @overload
     def decoded(
@@ -202,6 +209,9 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
 
     async def _changes(self) -> AsyncIterator[list[Change]]:
         await self._reattach()
+        if self._task is None:  # This is not an error, because another task may open the view later.
+            timeout_s = self._state.client.caller.settings.timeout_s
+            asyncio.get_running_loop().call_later(timeout_s, self._warn_unless_opened)
         reader = _Reader()
         self._state.readers.append(reader)
         try:

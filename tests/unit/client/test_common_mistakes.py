@@ -1,9 +1,15 @@
 """Calls that work with other etcd clients fail with a message that shows the form to use."""
 
+import contextlib
+import sys
+from unittest import mock
+
 import pytest
 
+import kvstore
 from kvstore.client import Client, Compare, Lease, Op, RangeResult, sync
 from kvstore.client.concurrency import Turn
+from kvstore.discovery import InvalidInstance, announce
 
 UNUSED_ENDPOINT = "127.0.0.1:1"
 ADVICE = r"with client\.lease\(10\) as lease.*lease_grant"
@@ -68,3 +74,44 @@ def test_a_range_result_explains_how_to_read_a_value():
     with pytest.raises(AttributeError, match=r"client\.value\(key\)"):
         _ = RangeResult(1, [], False, 0).value
     assert not hasattr(RangeResult, "value")
+
+
+@pytest.mark.parametrize("kind", [Client, sync.Client])
+def test_a_positional_port_is_rejected_with_an_example(kind):
+    with pytest.raises(TypeError, match=r'Client\("127\.0\.0\.1:2379"\)'):
+        kind("127.0.0.1", 2379)
+
+
+def test_a_url_is_not_mistaken_for_an_ipv6_address():
+    with pytest.raises(InvalidInstance, match="omit the scheme"):
+        announce("web", address="http://127.0.0.1:9000")
+
+
+def test_a_plain_with_on_the_asyncio_client_names_the_other_client():
+    # Python 3.14 looks for __exit__ first, and gives its own advice.
+    advice = "async with" if sys.version_info >= (3, 14) else "from kvstore.client.sync import Client"
+    with pytest.raises(TypeError, match=advice), Client(UNUSED_ENDPOINT):
+        pass
+
+
+def test_hints_are_invisible_to_introspection():
+    client = Client(UNUSED_ENDPOINT)
+    assert not hasattr(kvstore, "Client")
+    assert not hasattr(client, "__enter__")
+    assert not isinstance(client, contextlib.AbstractContextManager)
+    assert not hasattr(client, "set")
+    assert not hasattr(mock.create_autospec(Client, instance=True), "set")
+
+
+def test_hints_do_not_hide_the_methods_of_a_mixin():
+    class Mixin(contextlib.nullcontext):
+        enter_result = "entered"
+
+        def __getattr__(self, name):
+            return name
+
+    class Extended(Client, Mixin): ...
+
+    client = Extended(UNUSED_ENDPOINT)
+    with client as result:
+        assert (result, client.set) == ("entered", "set")
