@@ -6,6 +6,7 @@ had to stop. After SIGTERM or SIGINT, the process terminates through that signal
 
 from __future__ import annotations
 
+import io
 import os
 import signal
 import sys
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 def main(arguments: Sequence[str] | None = None) -> int:
     if arguments is None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # An early Ctrl-C should not print a traceback.
+        _use_utf8()
     argv = list(sys.argv[1:] if arguments is None else arguments)
     if sys.platform == "win32":
         print("kvstore does not run on Windows: run it in WSL or in a container", file=sys.stderr)
@@ -52,6 +54,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         log.configure(settings.log_level, settings.log_format, settings.log_outputs, settings.log_rotation)
     except FlagError as error:
         print(f"{error}\nkvstore --help lists the flags.", file=sys.stderr)
+        _suggest_kvctl(argv)
         return 2
     except (ConfigError, OSError) as error:
         log.configure("info")
@@ -59,6 +62,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
         log.close()
         return 1
     return _serve(settings)
+
+
+def _use_utf8() -> None:
+    """Makes redirected output UTF-8. In an ASCII locale, Python would write escapes that are invalid in a JSON log."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper) and not stream.isatty():
+            stream.reconfigure(encoding="utf-8", errors=stream.errors)
+
+
+def _suggest_kvctl(argv: Sequence[str]) -> None:
+    """Prints a hint on a terminal if the first argument is a command of kvctl."""
+    from kvstore.cli.main import COMMANDS
+    from kvstore.cli.process import tell_terminal
+
+    if argv and argv[0] in COMMANDS:
+        tell_terminal(f"Hint: kvstore is the server, and kvctl is its client: see `kvctl {argv[0]} --help`")
 
 
 def _startup_error_text(error: Exception) -> str:

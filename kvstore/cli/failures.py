@@ -11,13 +11,15 @@ BAD_ARGUMENTS = 128
 
 
 class CommandFailed(Exception):
-    """A command has failed. `message` is printed after "Error: "; it is None if the error was already printed."""
+    """A command has failed. `message` is printed after "Error: "; it is None if the error was already printed.
+    `hint` is printed on the next line, and only on a terminal."""
 
-    def __init__(self, message: str | None, status: int = ERROR) -> None:
+    def __init__(self, message: str | None, status: int = ERROR, *, hint: str = "") -> None:
         super().__init__(message)
         self.message = message
         self.status = status
+        self.hint = hint
 
 
-def bad_arguments(message: str) -> CommandFailed:
-    return CommandFailed(message, BAD_ARGUMENTS)
+def bad_arguments(message: str, *, hint: str = "") -> CommandFailed:
+    return CommandFailed(message, BAD_ARGUMENTS, hint=hint)

@@ -17,8 +17,9 @@ import click
 from kvstore.cli import failures
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import CommandGroup, from_environment
+from kvstore.cli.options.command_classes import command_name
 from kvstore.cli.platforms import require_platform
-from kvstore.cli.process import Importing, cannot_write, is_out_of_memory
+from kvstore.cli.process import Importing, cannot_write, is_out_of_memory, tell_terminal
 
 # Command name -> (module, help text in the list of commands). The module defines the command under the same name,
 # unless ATTRIBUTES gives another name.
@@ -120,10 +121,6 @@ ATTRIBUTES = {
 }
 
 
-OTHER_NAMES = {"set": "put", "mk": "put", "ls": "get --prefix --keys-only", "rm": "del", "delete": "del"}
-"""Command names from etcd 2 and similar tools, with the kvctl command that the "did you mean" hint suggests."""
-
-
 INTERRUPTED_BY_SIGINT = 130
 """The exit status after Ctrl-C: 128 plus the number of the signal, as in a shell."""
 
@@ -142,7 +139,6 @@ class Root(CommandGroup):
     """Finds commands by name, and lists them without importing their modules."""
 
     shows_flags = True
-    other_names = OTHER_NAMES
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         installed = [name for name, (module, _) in COMMANDS.items() if importlib.util.find_spec(module)]
@@ -246,12 +242,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except CommandFailed as failure:
         if failure.message is not None:
             click.echo(f"Error: {failure.message}", err=True)
+        if failure.hint:
+            tell_terminal(f"Hint: {failure.hint}")
         return failure.status
     except click.NoSuchOption as unknown_flag:
-        hint = f"; did you mean {unknown_flag.possibilities[0]}?" if unknown_flag.possibilities else ""
-        if unknown_flag.option_name[1:].isdigit():
-            hint = "; put -- before an argument that begins with -"
-        _print_usage_error(unknown_flag, f"unknown flag: {unknown_flag.option_name}{hint}")
+        from kvstore.cli.hints import for_unknown_flag
+
+        command = command_name(unknown_flag.ctx) if unknown_flag.ctx else ""
+        hint = for_unknown_flag(command, unknown_flag, words)
+        _print_usage_error(unknown_flag, f"unknown flag: {unknown_flag.option_name}{hint and '; '}{hint}")
         return failures.ERROR
     except click.ClickException as usage_error:
         _print_usage_error(usage_error, usage_error.format_message())

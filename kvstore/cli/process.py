@@ -8,6 +8,10 @@ import os
 import signal
 import sys
 
+TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
+if TYPE_CHECKING:
+    from typing import TextIO
+
 _ALLOCATION_FAILURES = (
     *("failed to map segment", "cannot map zero-fill pages", "annot allocate", "out of memory"),
     "can't start new thread",
@@ -38,6 +42,17 @@ class Importing:
 def as_bytes(argument: str) -> bytes:
     """Returns the bytes that the shell passed as an argument, which need not be UTF-8."""
     return argument.encode("utf-8", "surrogateescape")
+
+
+def is_terminal(stream: TextIO | None) -> bool:
+    """Returns whether a standard stream is a terminal. Python sets a stream that was closed at startup to None."""
+    return stream is not None and stream.isatty()
+
+
+def tell_terminal(text: str) -> None:
+    """Prints a line on stderr if that is a terminal, so that scripts get the same output as from etcdctl."""
+    if is_terminal(sys.stderr):
+        print(text, file=sys.stderr, flush=True)
 
 
 def is_out_of_memory(error: BaseException | None) -> bool:

@@ -12,8 +12,9 @@ from kvstore.cli.failures import BAD_FEATURE, CommandFailed, bad_arguments
 from kvstore.cli.inputs import read_input
 from kvstore.cli.lazy import methods, pb, requests
 from kvstore.cli.options import INT64, Command, Settings, flag, one_of, switch, takes
+from kvstore.cli.process import is_terminal, tell_terminal
 from kvstore.cli.run import ask, with_client, write
-from kvstore.cli.text import parse_int
+from kvstore.cli.text import parse_int, quote
 
 ORDERS: dict[str, requests.SortOrder] = {"ASCEND": "ascend", "DESCEND": "descend"}
 SORT_TARGETS: dict[str, requests.SortTarget] = {
@@ -103,6 +104,11 @@ def put(settings: Settings, /, **flags: Any) -> None:
     request = put_request(**flags, standard_input=True)
     printer = settings.printer()
     write(printer.put(ask(settings, methods.PUT, request)))
+    if ignored := flags["arguments"][2:]:
+        tell_terminal(
+            f"Warning: ignored the extra arguments after the value: {' '.join(map(quote, ignored))}. "
+            "Quote a value that contains spaces."
+        )
 
 
 @click.command(
@@ -123,7 +129,19 @@ def delete(settings: Settings, /, **flags: Any) -> None:
     keys."""
     request = delete_request(**flags)
     printer = settings.printer()
-    write(printer.delete(ask(settings, methods.DELETE_RANGE, request)))
+    response = ask(settings, methods.DELETE_RANGE, request)
+    write(printer.delete(response))
+    if any(flags["arguments"][1:]):  # In rm and redis-cli, a second argument is a second key.
+        keys = f"the range from {quote(request.key)} up to, but not including, {quote(request.range_end)}"
+        if not response.deleted:
+            tell_terminal(f"Deleted nothing: there is no key in {keys}.")
+        elif is_terminal(sys.stderr):
+            from kvstore.cli.hints import same_cluster
+
+            tell_terminal(
+                f"Deleted every key in {keys}.\n"
+                f"To undo that, run `{same_cluster(settings)} undo --revision {response.header.revision}`."
+            )
 
 
 @click.command("compaction", cls=Command, example="compaction 1234")
@@ -197,6 +215,12 @@ def put_request(
     if values:
         value = values[0]
     elif not ignore_value:
+        if standard_input and is_terminal(sys.stdin):
+            end = "Ctrl-Z and Enter" if sys.platform == "win32" else "Ctrl-D"
+            tell_terminal(
+                f"Type the value of the key {quote(key)}, and end it with {end}. "
+                "Or press Ctrl-C, and give the key and the value as two arguments."
+            )
         value = read_input() if standard_input else b""
         if not value:
             raise usage_error
@@ -216,7 +240,10 @@ def _keys(verb: str, arguments: tuple[str, ...], prefix: bool, from_key: bool) -
     if prefix and from_key:
         raise bad_arguments("`--prefix` and `--from-key` cannot be set at the same time, choose one")
     if not arguments:
-        raise bad_arguments(f"{verb} command needs one argument as key and an optional argument as range_end")
+        raise bad_arguments(
+            f"{verb} command needs one argument as key and an optional argument as range_end",
+            hint="to list all keys, run `kvctl get --prefix --keys-only ''`" if verb == "get" else "",
+        )
     key, *ends = arguments
     if ends and (prefix or from_key):
         raise bad_arguments(

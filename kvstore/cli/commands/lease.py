@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 
 import click
@@ -12,7 +13,7 @@ from kvstore.cli.failures import BAD_CONNECTION, bad_arguments
 from kvstore.cli.lazy import methods, pb
 from kvstore.cli.options import CommandGroup, Settings, switch, takes
 from kvstore.cli.run import ask, with_client, write
-from kvstore.cli.text import parse_int
+from kvstore.cli.text import parse_duration_s, parse_int
 
 RETRY_S = 0.2
 """The seconds between attempts to renew a lease during an outage, which leaves several attempts for a short TTL."""
@@ -30,7 +31,11 @@ def grant(settings: Settings, ttl: str) -> None:
     try:
         ttl_s = parse_int(ttl)
     except ValueError as error:
-        raise bad_arguments(f"bad TTL ({error})") from None
+        example = 60
+        with contextlib.suppress(ValueError):
+            example = math.ceil(parse_duration_s(ttl))
+        hint = f"the TTL is a number of seconds without a unit, as in `kvctl lease grant {example}`"
+        raise bad_arguments(f"bad TTL ({error})", hint=hint) from None
     printer = settings.printer()
     request = pb.LeaseGrantRequest(TTL=ttl_s)
     write(printer.lease_grant(ask(settings, methods.LEASE_GRANT, request, failing="failed to grant lease")))

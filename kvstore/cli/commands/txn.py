@@ -10,6 +10,7 @@ import click
 from kvstore.cli.inputs import input_lines
 from kvstore.cli.lazy import methods
 from kvstore.cli.options import Command, Settings, switch, takes
+from kvstore.cli.process import tell_terminal
 from kvstore.cli.run import ask, write
 
 
@@ -38,9 +39,15 @@ def txn(settings: Settings, interactive: bool) -> None:
     from kvstore.cli.commands.txn_parser import read_txn
     from kvstore.client.compare import is_read_only
 
+    def prompt(block: str) -> None:
+        if interactive:
+            click.echo(block)
+        elif sys.stdin.isatty():
+            tell_terminal(f"Type the {block.removesuffix(':')}, one per line, and then an empty line:")
+
     lines = io.TextIOWrapper(sys.stdin.buffer, encoding="utf-8-sig", errors="surrogateescape", newline="\n")
     try:
-        request = read_txn(input_lines(lines.readline), click.echo if interactive else lambda text: None)
+        request = read_txn(input_lines(lines.readline), prompt)
     finally:
         lines.detach()
     write(printer.txn(ask(settings, methods.TXN, request, write=not is_read_only(request))))

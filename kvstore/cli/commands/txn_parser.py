@@ -110,7 +110,12 @@ def _block(lines: Iterator[str]) -> Iterator[str]:
         if not text:
             return
         yield text
-    raise _invalid("EOF")
+    raise CommandFailed(
+        "EOF",
+        INVALID_INPUT,
+        hint="the transaction did not run; end each of its three blocks (compares, success requests, failure "
+        "requests) with an empty line, even if the block is empty",
+    )
 
 
 def _operand(target: str, text: bytes, line: str) -> bytes | int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import subprocess
 import sys
@@ -19,6 +20,7 @@ from kvstore.cli.failures import INTERRUPTED, INVALID_INPUT, CommandFailed, bad_
 from kvstore.cli.lazy import output, pb
 from kvstore.cli.options import INT64, Command, Settings, flag, switch
 from kvstore.cli.run import with_client, write
+from kvstore.cli.signals import until_any
 from kvstore.cli.text import quote
 from kvstore.shared.text_files import SETTINGS_BYTES_MAX, too_large
 
@@ -70,10 +72,30 @@ def watch(settings: Settings, /, **flags: Any) -> None:
 
     async def run(client: aio.Client) -> None:
         key_watch = open_watch(client, flags)
-        await follow(key_watch, printer, flags["command"], progress=flags["progress_notify"])
+        following = follow(key_watch, printer, flags["command"], progress=flags["progress_notify"])
+        if flags["command"]:  # A closed pipe must not interrupt a running command.
+            await following
+        elif not await until_any(following, _reader_exit()):
+            raise CommandFailed(None)  # as after a write to the closed pipe
         raise CommandFailed("watch is canceled by the server", INTERRUPTED)
 
     with_client(settings, run)
+
+
+def _reader_exit() -> asyncio.Event:
+    """Returns an event that is set when the reader of stdout exits, as in `kvctl watch KEY | head`. This works only on
+    Linux. A named pipe is excluded, because another reader may open it."""
+    loop, has_exited = asyncio.get_running_loop(), asyncio.Event()
+
+    def on_exit() -> None:
+        loop.remove_reader(descriptor)
+        has_exited.set()
+
+    with contextlib.suppress(OSError):
+        descriptor = sys.stdout.fileno()
+        if os.readlink(f"/proc/self/fd/{descriptor}").startswith("pipe:"):
+            loop.add_reader(descriptor, on_exit)  # The writing end is "readable" only after an error.
+    return has_exited
 
 
 def open_watch(client: aio.Client, flags: Mapping[str, Any]) -> aio.Watch:
@@ -101,7 +123,8 @@ def watched_range(
     elif end:
         raise bad_arguments(f"ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={quote(end)}")
     if not 1 <= len(arguments) <= 2:
-        raise bad_arguments("bad number of arguments")
+        hint = "give one key, or watch all keys with `kvctl watch --prefix ''`"
+        raise bad_arguments("bad number of arguments", hint=hint)
     if len(arguments) == 2 and prefix:
         raise bad_arguments(EXCLUSIVE)
     return arguments[0], arguments[1] if len(arguments) == 2 else None

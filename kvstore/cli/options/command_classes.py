@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -116,7 +116,6 @@ class CommandGroup(_CommonFlags, click.Group):
 
     command_class = Command
     shows_flags = False
-    other_names: Mapping[str, str] = {}
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **{"invoke_without_command": True, **keywords})
@@ -129,12 +128,11 @@ class CommandGroup(_CommonFlags, click.Group):
             matches = [name for name in self.list_commands(ctx) if name.startswith(args[0])]
             if len(matches) == 1:  # as in etcdctl, whose guide says `compact` for `compaction`
                 return super().resolve_command(ctx, [matches[0], *args[1:]])
-            import difflib
+            from kvstore.cli.hints import for_unknown_command
 
-            similar_names = difflib.get_close_matches(args[0], self.list_commands(ctx), 1)
-            suggestion = self.other_names.get(args[0]) or "".join(similar_names)
-            hint = f"; did you mean {suggestion}?" if suggestion else ""
-            raise click.UsageError(f'unknown command "{args[0]}" for "{ctx.command_path}"{hint}', ctx)
+            message = f'unknown command "{args[0]}" for "{ctx.command_path}"'
+            hint = for_unknown_command(command_name(ctx), args, self.list_commands(ctx))
+            raise click.UsageError(f"{message}; {hint}" if hint else message, ctx)
         return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:

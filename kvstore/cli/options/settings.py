@@ -209,7 +209,8 @@ class Settings:
 
     def check_format(self) -> None:
         if self.write_out not in FORMATS:
-            raise CommandFailed("unsupported output format", BAD_FEATURE)
+            hint = f"the formats are {', '.join(FORMATS)}; try -w json"
+            raise CommandFailed("unsupported output format", BAD_FEATURE, hint=hint)
 
     def tls(self) -> aio.Tls | None:
         """Returns the TLS settings, or None for no TLS. --certs-dir, --cacert, --cert, --key and

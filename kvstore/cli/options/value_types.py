@@ -40,6 +40,16 @@ def _int64(text: str) -> int:
     return number
 
 
+def _duration_s(text: str) -> float:
+    """Parses a duration into seconds. Raises ValueError, which suggests a unit for a plain number."""
+    try:
+        return parse_duration_s(text)
+    except ValueError as error:
+        if re.fullmatch(r"[0-9]*\.?[0-9]+", text):
+            raise ValueError(f"{error}; did you mean {text}s?") from None
+        raise
+
+
 def _moment_ms(text: str) -> int:
     from kvstore.cli.times import parse_time_ms
 
@@ -54,6 +64,6 @@ def _percent(text: str) -> float:
     raise ValueError(f"{text!r} is not a percentage from 0 to 100")
 
 
-INT64, DURATION = Parsed("integer", _int64), Parsed("duration", parse_duration_s)
+INT64, DURATION = Parsed("integer", _int64), Parsed("duration", _duration_s)
 SECONDS = Parsed("seconds", lambda text: _int64(in_whole_units(text, "s")))
 MOMENT, PERCENT = Parsed("time", _moment_ms), Parsed("percent", _percent)

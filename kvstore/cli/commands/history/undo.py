@@ -67,6 +67,7 @@ def diff(settings: Settings, revisions: tuple[int, ...], times: tuple[int, ...],
 @click.command(
     "undo",
     cls=Command,
+    context_settings={"allow_extra_args": True},  # The command rejects them itself, with a hint.
     epilog="\b\nExamples:\n  kvctl undo --revision 1234\n  kvctl undo --revision 1234 --prefix app/ --yes\n"
     "  kvctl undo --revision 1200-1250 --prefix app/   # all changes from 1200 to 1250\n"
     "  kvctl undo --revision 1234,1240 --skip-changed",
@@ -97,6 +98,7 @@ def undo(
 
     Shows the diff and asks for confirmation. By default, nothing is written if any of the keys has changed since.
     """
+    _reject_arguments(click.get_current_context().args)
     revisions = _revisions(revision_flags)
     if skip_changed and overwrite:
         raise bad_arguments("--skip-changed and --overwrite are mutually exclusive")
@@ -114,6 +116,17 @@ def undo(
         with_client(settings, lambda client: _write_back(client, settings, changes))
     else:
         raise CommandFailed("canceled: nothing was written")
+
+
+def _reject_arguments(arguments: Sequence[str]) -> None:
+    """Raises UsageError if `undo` was given arguments, because it takes only flags."""
+    if not arguments:
+        return
+    try:
+        hint = f"did you mean undo --revision {format_revisions(parse_revisions(','.join(arguments)))}?"
+    except ValueError:
+        hint = "find the revision with `kvctl log`, and pass it with --revision"
+    raise click.UsageError(f"Got unexpected extra argument ({' '.join(arguments)}); {hint}")
 
 
 def _revisions(flag_values: Sequence[list[range]]) -> list[range]:
