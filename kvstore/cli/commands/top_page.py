@@ -221,7 +221,10 @@ def _headline(page: Page) -> RenderableType:
     line.append(" · ")
     line.append(f"leader {leader}" if leader else "no leader", "" if leader else "red bold")
     line.append(f" · {'–' if rate is None else format(rate, ',.0f')} writes/s")
-    line.append(f" · {states['ready']} of {states.total()} instances ready")
+    if page.problem and not states:
+        line.append(" · instances unknown")
+    else:
+        line.append(f" · {states['ready']} of {states.total()} instances ready")
     return line
 
 

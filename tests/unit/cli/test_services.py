@@ -114,6 +114,11 @@ def test_page_shows_leader_lag_and_write_rate():
     assert "no answer" in text
 
 
+def test_page_does_not_count_instances_that_it_could_not_read():
+    assert "instances unknown" in lines(Page(problem="etcdserver: no leader"))[0]
+    assert "0 of 0 instances ready" in lines(Page())[0]
+
+
 def test_page_names_the_busiest_clients():
     """Usage is summed over all members. A client whose counter has decreased, as after a restart, is omitted."""
 
