@@ -1,7 +1,8 @@
 """Describes the effects of a new traffic split that its tag and percentage do not reveal. Pure.
 
 Invariant: suppose that the previous split gave an instance no requests and the new split gives it some. Then either the
-instance has the new split's tag, or a warning lists the instance's tags.
+command asked for that version, or a warning lists the instance's tags. A command asks for the version whose tag it
+names, or, if it lowers that tag's percentage as a rollback does, for the only other version.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ def shift_warnings(
     if after is not None:
         warnings += _without_effect(instances, after)
     new_parts = parts(instances, after)
-    for version, members in _released(instances, before, after).items():
+    released = _released(instances, before, after)
+    if before is not None and after is not None and before.tag == after.tag and len(released) == 1:
+        return warnings
+    for version, members in released.items():
         percent = 100 * sum(new_parts.get(instance.key, 0) for instance in members)
         amount = f"now receive {percent:.3g}%" if percent else "will receive requests when they are ready"
         warnings.append(

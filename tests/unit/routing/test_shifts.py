@@ -51,11 +51,20 @@ def test_no_sequence_of_shifts_silently_returns_traffic_to_a_version():
             expected = {candidate.tags[0] for candidate in instances if candidate.id in readmitted_ids} - {
                 after and after.tag
             }
+            if before and after and before.tag == after.tag and len(expected) == 1:
+                expected = set()  # The command asks for the only other version.
             assert {line.split()[2] for line in warnings if "were excluded" in line} == expected, seed
             is_unknown = after is not None and all(after.tag not in candidate.tags for candidate in instances)
             assert any("no instance has the tag" in line for line in warnings) == is_unknown, seed
             warning_count, before = warning_count + len(expected), after
     assert warning_count
+
+
+def test_a_rollback_warns_only_if_it_returns_traffic_to_several_versions():
+    instances = [instance(tag, tag) for tag in TAGS]
+    rollback = TrafficSplit("v2", 100), TrafficSplit("v2", 0)
+    assert shift_warnings(instances[:2], *rollback) == []
+    assert [line.split()[2] for line in shift_warnings(instances, *rollback)] == ["v1", "v3"]
 
 
 def test_a_rollback_without_another_ready_version_is_reported():
