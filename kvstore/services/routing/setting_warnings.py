@@ -17,6 +17,7 @@ class Setting(StrEnum):
     WEIGHTS = "different weights or a traffic split"
     TLS = "the protocol https"
     HTTP2 = "an HTTP/2 protocol"
+    TCP = "the protocol tcp"
     MIXED_PROTOCOLS = "both HTTP/2 and other protocols"
     STRIP_PREFIX = "the route option strip-prefix"
     REDIRECT = "the route option redirect-to"
@@ -74,6 +75,8 @@ def _settings(instances: Sequence[Instance]) -> Iterator[Setting]:
         yield Setting.WEIGHTS
     if any(instance.is_https for instance in routed_instances):
         yield Setting.TLS
+    if any(instance.protocol.lower() == "tcp" for instance in routed_instances):
+        yield Setting.TCP
     if any(instance.is_http2 for instance in routed_instances):
         yield Setting.HTTP2
         if not all(instance.is_http2 for instance in routed_instances):

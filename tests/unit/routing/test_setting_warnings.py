@@ -36,6 +36,7 @@ def warned_settings(caplog):
         ([web(1, weight=5), web(2, weight=5), web(3, weight=0), web(4, state=State.DRAINING)], set()),
         ([web(1, weight=5), web(2)], {Setting.WEIGHTS}),
         ([web(1, protocol="HTTPS")], {Setting.TLS}),
+        ([web(1, protocol="tcp")], {Setting.TCP}),
         ([web(1, protocol="grpc"), web(2, protocol="h2c")], {Setting.HTTP2}),
         (WITH_SETTINGS, {Setting.WEIGHTS, Setting.TLS, Setting.HTTP2, Setting.MIXED_PROTOCOLS}),
     ],

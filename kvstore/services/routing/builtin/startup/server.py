@@ -99,7 +99,7 @@ class ProxyServer:
         )
         self._reporter = RoutedReporter()
         reason = "the built-in proxy uses only plain HTTP/1.1 toward instances"
-        self._warnings = SettingWarnings({Setting.TLS: reason, Setting.HTTP2: reason})
+        self._warnings = SettingWarnings({Setting.TLS: reason, Setting.HTTP2: reason, Setting.TCP: reason})
         self._store_check = StoreCheck(client, _followed_prefixes(config))
         self._cleanup = contextlib.AsyncExitStack()
         self._certificate_job: asyncio.Task[None] | None = None
