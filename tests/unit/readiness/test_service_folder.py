@@ -137,3 +137,15 @@ def test_errors_have_line_numbers(text, mistake):
 def test_incomplete_json_file_is_an_error():
     with pytest.raises(InvalidServiceFile, match="2: this is not JSON"):
         read_services(b'{"service": "web",\n', is_json=True)
+
+
+def test_an_uppercase_extension_is_reported_once_and_not_loaded(tmp_path, caplog):
+    for name in ("web.YAML", ".hidden.YAML", "notes.TXT"):
+        (tmp_path / name).touch()
+    loaded = []
+    folder = ServiceFolder(tmp_path, lambda path: loaded.append(path) or [])
+    folder.scan()
+    folder.scan()
+    assert not loaded and not folder.problems
+    (warning,) = caplog.messages
+    assert "web.YAML is skipped" in warning

@@ -61,6 +61,7 @@ class ServiceFolder:
         self._read = read
         self._files: dict[str, _File] = {}
         self._plans: dict[bytes, Plan] = {}
+        self._skipped: set[str] = set()
         self.problems: list[str] = []
         """The current problems. Each is logged once."""
 
@@ -73,7 +74,9 @@ class ServiceFolder:
         except OSError as error:
             self._report([f"{self.path}: {_reason(error)}; nothing changes until it can be read"])
             return self._plans
-        names = sorted(name for name in names if name.endswith(ENDINGS) and not name.startswith("."))
+        similar = {name for name in names if name.lower().endswith(ENDINGS) and not name.startswith(".")}
+        names = sorted(name for name in similar if name.endswith(ENDINGS))
+        self._warn_of_skipped(similar.difference(names))
         self._files = {name: self._files.get(name) or _File() for name in names}
         for name, file in self._files.items():
             self._reload_if_changed(self.path / name, file, at_once=at_once)
@@ -119,6 +122,12 @@ class ServiceFolder:
                     f"{self.path / name}: {service} is in {defined_in[key]} already; give this one another id"
                 )
         return plans
+
+    def _warn_of_skipped(self, names: set[str]) -> None:
+        """Warns once of each file that is skipped only because of the case of its extension."""
+        for name in sorted(names - self._skipped):
+            log.warning("%s is skipped; to load it, change its extension to lowercase", self.path / name)
+        self._skipped = names
 
     def _report(self, problems: list[str]) -> None:
         for text in problems:
