@@ -276,3 +276,17 @@ def test_console_below_a_path_of_a_reverse_proxy(tmp_path):
         finally:
             nginx.terminate()
             nginx.wait()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("width", [1280, 1440])
+def test_the_reason_for_a_refused_connection_fits_a_laptop_screen(width):
+    reason = "connection refused: nothing listens on 127.0.0.1:9001, or only on ::1"
+    instance = Instance("web", "one", "127.0.0.1:9001", state=State.FAILED, answer=reason)
+    with running_cluster() as cluster, chromium() as browser:
+        cluster.members[0].calls.put(instance.key, encode(instance))
+        browser.size(width, 800)
+        browser.open(f"http://{cluster.endpoints[0]}/console#/services")
+        browser.see("connection refused")
+        cell = "document.querySelector('.table-row [data-column=check]')"
+        assert browser.run(f"return {cell}.scrollHeight - {cell}.clientHeight") == 0

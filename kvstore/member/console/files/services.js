@@ -82,7 +82,7 @@ export function mount(element, context) {
         render: (one) => (one.weight === undefined ? "" : String(one.weight)),
       },
       { name: "zone", label: "Zone", width: "minmax(50px, 0.7fr)", render: (one) => one.zone ?? "" },
-      { name: "check", label: "Health check", width: "minmax(90px, 1.5fr)", render: checkCell },
+      { name: "check", label: "Health check", width: "minmax(175px, 1.5fr)", render: checkCell },
       { name: "action", label: "", width: "76px", render: action },
     ],
   });
