@@ -5,11 +5,10 @@ this module finds no sockets.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import itertools
 import os
 
 from kvstore.shared.backoff import Backoff
+from kvstore.shared.system.listening_sockets import listening_inodes, socket_descriptors
 
 CHECK_S = 0.05
 """Seconds between checks that a listening socket is still open. Each check is one system call."""
@@ -17,8 +16,6 @@ SEARCH_MAX_S = 2.0
 """The longest pause in seconds between searches for the socket. Behind a port mapping, the process listens on a
 different port than the announced one, so the search never ends.
 """
-_LISTEN = "0A"  # the state TCP_LISTEN in /proc/net/tcp
-_LOCAL_ADDRESS_COLUMN, _STATE_COLUMN, _INODE_COLUMN = 1, 3, 9
 
 
 class Listener:
@@ -46,15 +43,15 @@ class Listener:
         """Returns whether this process is a worker whose supervisor keeps the port open. New connections then wait for
         the next worker instead of being refused."""
         self._is_open()  # updates _was_found
-        return self._was_found and bool(_descriptors(os.getppid(), _listening_inodes(self._port)))
+        return self._was_found and bool(socket_descriptors(os.getppid(), listening_inodes(self._port)))
 
     def _is_open(self) -> bool:
         if any(_inode(descriptor) == inode for descriptor, inode in self._descriptors.items()):
             return True
-        inodes = _listening_inodes(self._port)
+        inodes = listening_inodes(self._port)
         # Search the descriptors only after a change, because a server may have thousands of them.
         if inodes != self._inodes or self._descriptors:
-            self._inodes, self._descriptors = inodes, _descriptors(os.getpid(), inodes)
+            self._inodes, self._descriptors = inodes, socket_descriptors(os.getpid(), inodes)
         self._was_found |= bool(self._descriptors)
         return bool(self._descriptors)
 
@@ -64,29 +61,3 @@ def _inode(descriptor: int) -> int | None:
         return os.fstat(descriptor).st_ino
     except OSError:
         return None
-
-
-def _listening_inodes(port: int) -> set[int]:
-    """Returns the inodes of the sockets that listen on the port. The kernel lists listening sockets first, so the
-    search stops at the first socket in another state.
-    """
-    inodes = set()
-    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
-        with contextlib.suppress(OSError), open(table) as lines:
-            for fields in map(str.split, itertools.islice(lines, 1, None)):
-                if fields[_STATE_COLUMN] != _LISTEN:
-                    break
-                if int(fields[_LOCAL_ADDRESS_COLUMN].rpartition(":")[2], 16) == port:
-                    inodes.add(int(fields[_INODE_COLUMN]))
-    return inodes
-
-
-def _descriptors(pid: int, inodes: set[int]) -> dict[int, int]:
-    """Returns the descriptors of a process that refer to these sockets, each with its inode."""
-    links, descriptors = {f"socket:[{inode}]": inode for inode in inodes}, {}
-    with contextlib.suppress(OSError):
-        for name in os.listdir(f"/proc/{pid}/fd") if inodes else ():
-            with contextlib.suppress(OSError):
-                if (inode := links.get(os.readlink(f"/proc/{pid}/fd/{name}"))) is not None:
-                    descriptors[int(name)] = inode
-    return descriptors

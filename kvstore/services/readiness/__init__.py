@@ -3,7 +3,7 @@
 kvstore/shared/instance.py describes an instance, its key and its value.
 
     Plan ─► Announcer ── want() ─► Registration ── hold() ─► StreamRegistration, or with etcd LeaseRegistration ─► store
-              └─ keep_checking() ─► Probe
+              └─ CheckLoop ─► Probe
 
 Sources of Plans
   announcer.py         one instance, with its command: `kvctl announce`
@@ -13,6 +13,7 @@ Sources of Plans
 
 Health checks
   checks/              the probes, the loop that repeats them, and the decision whether an instance is ready
+  condition.py         ranks ready instances: healthy, rate-limited or slow
 
 Registration
   registration.py      keeps an instance up to date in the store
@@ -28,6 +29,7 @@ Registration
 The child process
   process.py           starts and reaps the process
   shutdown.py          decides which signals request a shutdown
+  stopping.py          drains and stops the process, and then the rest of its group
   terminal.py          hands the terminal to the process when the process needs it
   service_manager.py   notifies systemd of readiness
 """

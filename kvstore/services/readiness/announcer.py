@@ -17,28 +17,36 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from kvstore.services.readiness.checks.check_loop import keep_checking
+from kvstore.services.readiness.checks.check_loop import CheckLoop
 from kvstore.services.readiness.checks.health import CheckPolicy
 from kvstore.services.readiness.checks.probe import (
     AS_ANNOUNCED,
-    Answer,
     CheckTarget,
     InvalidCheck,
     Probe,
     public_text,
+    routed_host,
 )
 from kvstore.services.readiness.checks.probes import is_at_address, make_probe
+from kvstore.services.readiness.condition import Condition, condition_of
 from kvstore.services.readiness.process import Child, Children
 from kvstore.services.readiness.route_options import with_sticky_salt
 from kvstore.services.readiness.service_manager import ServiceManager
 from kvstore.services.readiness.shutdown import Shutdown
+from kvstore.services.readiness.stopping import stop_command
 from kvstore.services.readiness.terminal import Terminal
-from kvstore.shared.instance import LOOPBACK, Instance, State, at_host
+from kvstore.shared.instance import LOOPBACK, Instance, State, at_host, split_address
+from kvstore.shared.system.listening_sockets import occupant
 
 if TYPE_CHECKING:
     from kvstore.client import Client
     from kvstore.services.readiness.registration import Registration
     from kvstore.services.readiness.traefik_schema import Route
+
+DRAIN_S = 0.05
+"""The default drain time in seconds, which lets proxies notice the withdrawal."""
+ROUTED_DRAIN_S = 1.0
+"""The default drain time in seconds of a routed command. Many web servers drop their requests on SIGTERM."""
 
 log = logging.getLogger(__name__)
 # The client must have wait_for_endpoints=False, because the announcer logs and retries connection failures itself.
@@ -59,7 +67,8 @@ class Plan:
     policy: CheckPolicy = field(default_factory=CheckPolicy)
     ttl_ms: int = 2000  # the TTL of the lease
     grace_ms: int = 500  # how long the store keeps the instance after its stream broke
-    drain_s: float = 0.05  # the delay between withdrawing the instance and stopping the command
+    # The delay between withdrawing the instance and stopping the command. If None, it depends on the routes.
+    drain_s: float | None = None
     # The signal that stops the command. If None, the signal that this process received is forwarded.
     stop_signal: signal.Signals | None = None
     stop_timeout_s: float = 10.0  # the command is killed after this time
@@ -71,10 +80,13 @@ class Plan:
     # the form :PORT.
     host: str = field(default=LOOPBACK, compare=False)
     check_target: CheckTarget = AS_ANNOUNCED
-    keeps_last_instance: bool = False  # see checks/last_instance.py
     # Whether an earlier announcer left the instance ready. If so, the instance stays ready until checks fail.
     was_ready: bool = field(default=False, compare=False)
     is_provisional: bool = False  # whether the instance is only checked, and not stored
+
+    @property
+    def is_routed(self) -> bool:
+        return bool(self.instance.routes) or self.traefik is not None
 
 
 def validate(plan: Plan) -> None:
@@ -91,6 +103,9 @@ def _make_probe(plan: Plan, host: str, children: Children, manager: ServiceManag
     watchdog_s = plan.watchdog_s
     if plan.check == "notify" and manager is not None and manager.watchdog_s:
         watchdog_s = min(watchdog_s or manager.watchdog_s, manager.watchdog_s)
+    target = plan.check_target
+    if not target.host:
+        target = replace(target, fallback_host=routed_host(plan.instance))
     return make_probe(
         plan.check or "none",
         at_host(plan.instance, host).address,
@@ -99,7 +114,7 @@ def _make_probe(plan: Plan, host: str, children: Children, manager: ServiceManag
         watchdog_s=watchdog_s,
         verify=plan.verify_check,
         forward=manager.forward if manager is not None else None,
-        target=plan.check_target,
+        target=target,
     )
 
 
@@ -135,13 +150,15 @@ class Announcer:
         self._children = children
         self._shutdown = shutdown
         self._manager = manager
-        # The registration, the task group and the checking task are set only while _announce() runs.
+        # The client, the registration, the task group and the checking task are set only while _announce() runs.
+        self._client: Client | None = None
         self._registration: Registration | None = None
         self._group: asyncio.TaskGroup | None = None
         self._check_task: asyncio.Task[None] | None = None
         self._published_instance: Instance | None = None  # the value last passed to the registration
         self._state = State.READY if plan.was_ready else State.STARTING
         self._answer = ""  # the reason for the state
+        self._has_been_ready = False
 
     @property
     def registration(self) -> Registration | None:
@@ -170,6 +187,7 @@ class Announcer:
         with contextlib.closing(_make_probe(plan, self._host, self._children, manager)) as probe:
             child = None
             if plan.command:
+                self._warn_if_address_is_in_use()
                 # Start the command first, so that it boots while the client is imported and connects.
                 environment = {**manager.command_environment(), **probe.environment}
                 child = self._children.start(plan.command, env=environment, stdin=stdin)
@@ -184,6 +202,17 @@ class Announcer:
             finally:
                 if watchdog_task is not None:
                     watchdog_task.cancel()
+
+    def _warn_if_address_is_in_use(self) -> None:
+        """Only warns, because a front server such as nginx may own the port on purpose."""
+        address = at_host(self._plan.instance, self._host).address
+        if process := occupant(address):
+            log.warning(
+                "%s is already in use by %s, which will get this instance's requests; unless that is intended, "
+                "stop that process or use another port",
+                address,
+                process,
+            )
 
     async def _announce_and_stop(self, child: Child | None, probe: Probe) -> int:
         """Returns the exit status. Announces the instance again if the command survives a signal that stops only some
@@ -208,6 +237,9 @@ class Announcer:
 
     async def _announce(self, probe: Probe) -> None:
         """Announces the instance until shutdown is requested, and then withdraws it."""
+        started_at = (
+            time.monotonic()
+        )  # before the slow imports, so that the log counts from the command's start
         from kvstore.services.readiness.registration import Registration
         from kvstore.services.readiness.traefik import traefik_keys
 
@@ -216,6 +248,7 @@ class Announcer:
             self._make_client() as client,
             traefik_keys(client, at_host(plan.instance, self._host), plan.traefik) as on_lease,
         ):
+            self._client = client
             registration = self._registration = Registration(
                 client, plan.ttl_ms, grace_ms=plan.grace_ms, on_lease=on_lease, take_over=plan.take_over
             )
@@ -225,7 +258,7 @@ class Announcer:
             self._state = State.READY if plan.was_ready else State.STARTING
             try:
                 async with asyncio.TaskGroup() as self._group:
-                    self._start_checking(probe)
+                    self._start_checking(probe, started_at)
                     register = asyncio.Event().wait if plan.is_provisional else registration.run
                     registration_task = self._group.create_task(register(), name="registration")
                     reason = await self._shutdown.reason
@@ -234,7 +267,7 @@ class Announcer:
                     self._stop_checking()
                     registration_task.cancel()
             finally:
-                self._registration = self._group = None
+                self._client = self._registration = self._group = None
 
     def update(self, plan: Plan) -> bool:
         """Applies new attributes and check settings without withdrawing the instance. Returns False if that is
@@ -250,7 +283,6 @@ class Announcer:
             verify_check=plan.verify_check,
             policy=plan.policy,
             check_target=plan.check_target,
-            keeps_last_instance=plan.keeps_last_instance,
         )
         if updated_in_place != plan or plan.traefik is not None or "notify" in (old_plan.check, plan.check):
             return False
@@ -285,9 +317,11 @@ class Announcer:
             self._published_instance = None
         elif self._published_instance is not None and self._plan.check and self._plan.instance.is_ready:
             self._publish(self._state, self._published_instance.answer)
-        self._start_checking(_make_probe(self._plan, self._host, self._children))
+        self._start_checking(_make_probe(self._plan, self._host, self._children), time.monotonic())
 
-    def _start_checking(self, probe: Probe) -> None:
+    def _start_checking(self, probe: Probe, since: float) -> None:
+        from kvstore.services.readiness.checks.siblings import Siblings
+
         self._stop_checking()
         plan = self._plan
         if not plan.check or not plan.instance.is_ready:
@@ -295,16 +329,19 @@ class Announcer:
             return
         if self._published_instance is None and plan.show_unready:
             self._publish(self._state)
-        assert self._group is not None, "the announcer is not announcing"
-        on_timeout = self._excuse_slowness if plan.keeps_last_instance else None
-        check_loop = keep_checking(probe, plan.policy, self._on_state_changed, self._state, on_timeout)
-        self._check_task = self._group.create_task(check_loop, name="check")
-
-    async def _excuse_slowness(self, answer: Answer) -> Answer:
-        from kvstore.services.readiness.checks.last_instance import excuse_slowness
-
-        async with self._make_client() as client:
-            return await excuse_slowness(client, at_host(self._plan.instance, self._host), answer)
+        assert self._group is not None and self._client is not None, "the announcer is not announcing"
+        published = self._published_instance
+        check_loop = CheckLoop(
+            probe,
+            plan.policy,
+            Siblings(self._client, lambda: at_host(plan.instance, self._host)),
+            self._on_state_changed,
+            since=since,
+            state=self._state,
+            condition=Condition.HEALTHY if published is None else condition_of(published),
+            is_routed=plan.is_routed,
+        )
+        self._check_task = self._group.create_task(check_loop.run(), name="check")
 
     def _stop_checking(self) -> None:
         if self._check_task is not None:
@@ -312,10 +349,11 @@ class Announcer:
             self._check_task = None
 
     def _on_state_changed(self, state: State, answer: str = "", flap_damping_s: float = 0.0) -> None:
-        """Called when the state or the reason for not being ready changes. See keep_checking()."""
+        """Called when the state or the reason for not being ready changes. See CheckLoop."""
         if self._shutdown.reason.done() or self._registration is None:
             return  # the instance is being withdrawn
         self._state, self._answer = state, answer
+        self._has_been_ready |= state is State.READY
         if state is State.READY or self._plan.show_unready:
             self._publish(state, answer, flap_damping_s)
         else:
@@ -341,24 +379,13 @@ class Announcer:
         self._registration.want(self._published_instance)
 
     async def _stop(self, child: Child) -> int | None:
-        """Waits for `drain_s`, then stops the command. Returns the command's exit status, or None if the command
-        survives a signal other than SIGTERM or SIGINT."""
-        plan, shutdown = self._plan, self._shutdown
-        if not child.exited.done() and plan.drain_s > 0:
-            await asyncio.wait([child.exited], timeout=plan.drain_s)
-        stop_signal = shutdown.signal or signal.SIGTERM
-        child.signal(plan.stop_signal or stop_signal)
-        while not child.exited.done():
-            await asyncio.wait([child.exited], timeout=plan.stop_timeout_s)
-            if child.exited.done():
-                break
-            # After a second, different signal, the command gets the full `stop_timeout_s` again.
-            if shutdown.signal not in (None, stop_signal):
-                stop_signal = shutdown.signal
-            elif plan.stop_signal is None and stop_signal not in (signal.SIGTERM, signal.SIGINT):
-                return None
-            else:
-                log.warning("the command did not stop within %g s: killed", plan.stop_timeout_s)
-                child.signal_group(signal.SIGKILL)
-                break
-        return await asyncio.shield(child.exited)
+        """See stop_command()."""
+        plan = self._plan
+        default_drain_s = ROUTED_DRAIN_S if plan.is_routed and self._has_been_ready else DRAIN_S
+        return await stop_command(
+            child,
+            self._shutdown,
+            port=split_address(at_host(plan.instance, self._host).address)[1],
+            drain_s=default_drain_s if plan.drain_s is None else plan.drain_s,
+            timeout_s=plan.stop_timeout_s,
+        )

@@ -40,7 +40,7 @@ async def announcing_many(
         shutdown = Shutdown(None, has_terminal=terminal.exists)
     async with make_client() as client, Children() as children:
         with shutdown.signals():
-            async with AnnouncerPool(client, children) as pool:
+            async with AnnouncerPool(client, children, shutdown.hurry) as pool:
                 manager.notify(b"READY=1")
                 watchdog_task = asyncio.create_task(manager.keep_alive(), name="systemd's watchdog")
                 try:
@@ -54,7 +54,9 @@ async def announcing_many(
 class AnnouncerPool:
     """Runs one announcer per service. As a context manager, it withdraws all instances on exit."""
 
-    def __init__(self, client: Client, children: Children) -> None:
+    def __init__(self, client: Client, children: Children, hurry: asyncio.Future[int] | None = None) -> None:
+        """`hurry` ends the drain time of all commands."""
+        self._hurry = hurry
         self.client = client
         self._make_client: MakeClient = lambda: contextlib.nullcontext(client)
         self._children = children
@@ -80,7 +82,7 @@ class AnnouncerPool:
                 if running_service.update(plan):
                     continue
                 self._remove(key)
-            service = _Service(plan, self._make_client, self._children)
+            service = _Service(plan, self._make_client, self._children, self._hurry)
             task = asyncio.create_task(service.run(self._withdrawal_tasks.get(key)), name=key.decode())
             task.add_done_callback(lambda done, key=key: self._on_task_done(key, done))  # type: ignore[misc]
             self._services[key] = service, task
@@ -119,8 +121,11 @@ class AnnouncerPool:
 class _Service:
     """Announces one service, and restarts its command, if any, whenever the command exits."""
 
-    def __init__(self, plan: Plan, make_client: MakeClient, children: Children) -> None:
+    def __init__(
+        self, plan: Plan, make_client: MakeClient, children: Children, hurry: asyncio.Future[int] | None
+    ) -> None:
         self._plan = plan
+        self._hurry = hurry
         self._make_client = make_client
         self._children = children
         # systemd supervises this process, not the individual services.
@@ -130,7 +135,7 @@ class _Service:
         self._create_announcer()
 
     def _create_announcer(self) -> None:
-        self._shutdown = Shutdown(self._plan.stop_signal, has_terminal=False)
+        self._shutdown = Shutdown(self._plan.stop_signal, has_terminal=False, hurry=self._hurry)
         self.announcer = Announcer(
             self._plan, self._make_client, self._children, self._shutdown, self._manager
         )

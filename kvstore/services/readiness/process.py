@@ -11,12 +11,13 @@ needs a thread for each child on Python 3.11, and would compete with the reaping
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import signal
 import subprocess
 from collections.abc import Callable, Sequence
 from typing import Any
+
+from kvstore.shared.system.process_group import ProcessGroup
 
 
 class CommandNotStarted(Exception):
@@ -34,6 +35,7 @@ class Child:
     def __init__(self, popen: subprocess.Popen[bytes], exited: asyncio.Future[int]) -> None:
         self._popen = popen
         self.pid = popen.pid
+        self.group = ProcessGroup(popen.pid)
         self.exited = exited  # exit status, or 128 + N after signal N
         self.on_stopped: Callable[[int], None] = lambda number: None  # called with the signal that paused it
 
@@ -43,10 +45,9 @@ class Child:
             os.kill(self.pid, number)
 
     def signal_group(self, number: int) -> None:
-        """Sends a signal to the command and its children."""
+        """Sends a signal to the command and its children, unless the command has exited."""
         if not self.exited.done():
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self.pid, number)
+            self.group.signal(number)
 
     def reaped(self, wait_status: int) -> None:
         code = os.waitstatus_to_exitcode(wait_status)

@@ -37,14 +37,20 @@ def means_stop(
 class Shutdown:
     """Waits for a reason to shut down: a stop signal or the exit of the command."""
 
-    def __init__(self, stop_signal: Signals | None, *, has_terminal: bool) -> None:
+    def __init__(
+        self, stop_signal: Signals | None, *, has_terminal: bool, hurry: asyncio.Future[int] | None = None
+    ) -> None:
+        """`hurry` is that of the Shutdown that handles the signals for several commands."""
         # The first reason to shut down, which is logged.
         self.reason: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         # Called synchronously, before the tasks that await the reason resume.
         self.on_reason: Callable[[], None] = lambda: None
         self.signal: Signals | None = None  # the last stop signal received
-        self._stop_signal = stop_signal
+        self.stop_signal = stop_signal
         self.has_terminal = has_terminal
+        # A second stop signal for which there is no single command. It ends the drain time of all commands.
+        self.hurry = hurry or asyncio.get_running_loop().create_future()
+        self.has_command_finished = False  # whether the command exited with status 0 before any other reason
         self._child: Child | None = None
 
     def watch(self, child: Child) -> None:
@@ -54,6 +60,7 @@ class Shutdown:
         started_at = loop.time()
 
         def exited(done: asyncio.Future[int]) -> None:
+            self.has_command_finished = done.result() == 0 and not self.reason.done()
             may_be_daemon = done.result() == 0 and loop.time() - started_at < BACKGROUND_S
             hint = " (if it runs on in the background, start it in the foreground)" if may_be_daemon else ""
             self.end(f"the command exited with status {done.result()}{hint}")
@@ -82,17 +89,28 @@ class Shutdown:
 
     def _on_signal(self, number: Signals) -> None:
         has_command = self._child is not None
-        if means_stop(number, self._stop_signal, has_command=has_command, has_terminal=self.has_terminal):
+        if means_stop(number, self.stop_signal, has_command=has_command, has_terminal=self.has_terminal):
             # A second stop signal is forwarded immediately, without waiting for the drain time to end.
             if self.reason.done():
-                self._forward(number)
+                self._send_stop_signal(number)
             self.signal = number
             self.end(f"{number.name} received")
-        else:
-            self._forward(number)
+        elif self._child is not None:
+            self._child.signal(number)
 
-    def _forward(self, number: Signals) -> None:
-        if self._child is not None:
+    def stop_command(self) -> None:
+        """Sends the configured stop signal to the command, or else the one that this process has received."""
+        self._send_stop_signal(self.stop_signal or self.signal or signal.SIGTERM)
+
+    def _send_stop_signal(self, number: Signals) -> None:
+        # A terminal sends Ctrl-C to the whole group. Shells rely on that, and only wait for their children.
+        is_ctrl_c = number == signal.SIGINT and self.has_terminal and self.stop_signal is None
+        if self._child is None:
+            if not self.hurry.done():
+                self.hurry.set_result(number)
+        elif is_ctrl_c or self._child.exited.done():
+            self._child.group.signal(number)
+        else:
             self._child.signal(number)
 
     def end(self, reason: str) -> None:

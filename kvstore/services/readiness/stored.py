@@ -39,15 +39,20 @@ async def load_owners(client: Client, routes: Sequence[Route]) -> dict[Route, st
 
 async def follow(client: Client, root: bytes, on_change: Callable[[InstanceTable], None]) -> None:
     """Calls on_change() with the first list and after every batch of changes, until it is cancelled."""
+    async with client.view(root) as view:
+        await follow_view(view, on_change)
+
+
+async def follow_view(view: View, on_change: Callable[[InstanceTable], None]) -> None:
+    """Works like follow(), with a view that is already open."""
     from kvstore.client.arguments import to_bytes
 
     instances = InstanceTable()
-    async with client.view(root) as view:
-        instances.apply(Item(to_bytes(key), value) for key, value in view.items())
+    instances.apply(Item(to_bytes(key), value) for key, value in view.items())
+    on_change(instances)
+    async for changed in view.changes():
+        instances.apply(Item(to_bytes(change.key), change.value) for change in changed)
         on_change(instances)
-        async for changed in view.changes():
-            instances.apply(Item(to_bytes(change.key), change.value) for change in changed)
-            on_change(instances)
 
 
 async def follow_with_routes(

@@ -1,6 +1,7 @@
 """Resolves conflicts between announcers that use the same instance name.
 
-A ready instance takes the name from an instance that is not ready. An instance that is not ready waits silently.
+A ready instance takes the name from an instance that is not ready, or that is in a worse condition (condition.py). An
+instance that is not ready waits silently.
 
 If the other announcer runs on the same host and announces the same address, both are processes of one server, such as
 the workers of gunicorn or uvicorn. The service is already announced, so the second process waits until the first one
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 from kvstore.client import Client
 from kvstore.client.errors import InstanceTaken
+from kvstore.services.readiness.condition import condition_of
 from kvstore.services.readiness.terms import LINGERING
 from kvstore.shared.instance import Instance, InvalidInstance, decode
 from kvstore.shared.system.address_guard import is_stale
@@ -29,7 +31,7 @@ def name_taken_error(instance: Instance, value: bytes | None) -> InstanceTaken:
     name, existing = f"{instance.service}/{instance.id}", holder(instance, value)
     if existing is None:
         who = "another client"
-    elif instance.is_ready and not existing.is_serving:
+    elif _outranks(instance, existing):
         return FreeName(f"{name} has the name of an instance that is not ready, at {existing.address}")
     elif is_left_for(instance, existing) or (instance.guard and existing.guard and is_stale(existing)):
         return FreeName(f"{name} was left for this process by its previous announcer")
@@ -43,6 +45,11 @@ def name_taken_error(instance: Instance, value: bytes | None) -> InstanceTaken:
     else:
         remedy = "give this one another --id, stop the other, or take it with --take-over"
     return InstanceTaken(f"{name} is announced already by {who}: {remedy}")
+
+
+def _outranks(instance: Instance, existing: Instance) -> bool:
+    is_better = existing.address != instance.address and condition_of(instance) > condition_of(existing)
+    return instance.is_ready and (is_better or not existing.is_serving)
 
 
 def is_left_for(instance: Instance, existing: Instance | None) -> bool:
@@ -67,14 +74,14 @@ async def until_free(client: Client, instance: Instance) -> None:
     """Waits until `instance` may take its name. Raises ClientError.
 
     That is the case if the key does not exist, if the previous announcer has left the key for a successor, or if
-    `instance` is ready and the stored instance is not serving.
+    `instance` is ready and the stored instance is not serving or is in a worse condition.
     """
     result = await client.get(instance.key)
     value = result.kvs[0].value if result.kvs else None
     async with client.watch(instance.key, start_revision=result.revision + 1) as watch:
         while value is not None:
             existing = holder(instance, value)
-            if instance.is_ready and existing is not None and not existing.is_serving:
+            if existing is not None and _outranks(instance, existing):
                 return
             if is_left_for(instance, existing):
                 return

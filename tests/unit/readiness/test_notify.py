@@ -4,15 +4,16 @@ import asyncio
 import logging
 import os
 import socket
+import time
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
-from kvstore.services.readiness.checks.check_loop import keep_checking
+from kvstore.services.readiness.checks.check_loop import CheckLoop
 from kvstore.services.readiness.checks.health import CheckPolicy
 from kvstore.services.readiness.checks.notify import NotifyProbe, NotifyState
 from kvstore.services.readiness.service_manager import ServiceManager
-from kvstore.shared.instance import State
 from tools.launcher.waiting import until
 
 
@@ -110,8 +111,11 @@ async def test_messages_take_effect_immediately_unless_the_instance_is_held():
     changes = []
     probe = NotifyProbe(watchdog_s=0.0)
     policy = CheckPolicy(max_flips=1, hold_s=0.05)
-    checking = keep_checking(probe, policy, lambda state, *_: changes.append(state.value), State.STARTING)
-    task = asyncio.create_task(checking)
+    healthy_siblings = SimpleNamespace(until_needed=asyncio.Event().wait, close=lambda: None)
+    checking = CheckLoop(
+        probe, policy, healthy_siblings, lambda state, *_: changes.append(state.value), since=time.monotonic()
+    )
+    task = asyncio.create_task(checking.run())
     expected = []
     with closing(probe), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as command:
         command.connect(probe.environment["NOTIFY_SOCKET"])

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from kvstore.services.readiness.checks.network_probe import tls_reason
-from kvstore.services.readiness.checks.probe import Answer, InvalidCheck, Probe, public_text
+from kvstore.services.readiness.checks.probe import Answer, CheckTarget, InvalidCheck, Probe, public_text
 from kvstore.services.readiness.checks.probes import make_probe
 from kvstore.services.readiness.process import Children
 from tests.support.tcp_server import tcp_server
@@ -253,3 +253,51 @@ async def test_a_check_that_raises_counts_as_failed():
             raise KeyError("nobody expects it")
 
     assert (await Broken(1.0).ask()).reason == "the check could not be run: KeyError('nobody expects it')"
+
+
+@pytest.mark.parametrize(
+    ("check", "steps"),
+    [
+        # Each step has the statuses for the address and for the route's host, and whether the check passes.
+        ("/", [(400, 503, False), (400, 200, True), (200, 503, False), (503, 200, True)]),
+        ("/", [(403, 200, True)]),
+        ("/", [(421, 200, True)]),
+        ("/", [(503, 200, False), (404, 200, False), (200, 404, True), (403, 200, False)]),
+        ("http://{}/", [(400, 200, False)]),
+    ],
+)
+async def test_rejected_path_check_tries_the_routed_host_until_it_has_passed(check, steps):
+    async def serve(reader, writer):
+        is_routed = b"Host: shop.example\r\n" in await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 %d Status\r\n\r\n" % step[is_routed])
+
+    async with tcp_server(serve) as address:
+        target = CheckTarget(fallback_host="shop.example")
+        with contextlib.closing(make_probe(check.format(address), address, 5, None, target=target)) as probe:
+            for step in steps:
+                assert (await probe.ask()).ok == step[2]
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_server_can_finish_its_response_after_the_check(is_late):
+    is_checked, outcome = asyncio.Event(), asyncio.Future()
+
+    async def serve(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"" if is_late else OK)
+        await is_checked.wait()
+        for _ in range(3):
+            await asyncio.sleep(0.01)
+            writer.write(b"text")
+        outcome.set_result("broken pipe" if writer.is_closing() else "sent")
+
+    async with tcp_server(serve) as address:
+        with contextlib.closing(make_probe("/", address, 0.2 if is_late else 20, None)) as probe:
+            assert (await probe.ask()).is_timeout == is_late
+            is_checked.set()
+            assert await outcome == "sent"
+
+
+async def test_rate_limit_hides_no_other_failure():
+    async with serving(b"HTTP/1.1 429 Slow down\r\n\r\n") as (address, _):
+        assert "connection refused" in (await ask(f"http://{address}/ && tcp:{ADDRESS}")).reason

@@ -36,7 +36,7 @@ from kvstore.shared.instance import (
 EXAMPLES = """\b
 Examples:
   # Start a web server, and announce it when its health check passes:
-  kvctl announce web --address 10.0.0.5:8080 --check /healthz -- ./server --port 8080
+  kvctl announce web --address 10.0.0.5:8080 --check /healthz --interval 2s -- ./server --port 8080
 
 \b
   # Announce an application that is already running on this host:
@@ -166,7 +166,13 @@ class Announce(Command):
 @setting("--protocol", str, "http", "Protocol of the instance, for proxies.")
 @flag("--zone", "Availability zone of the instance, for proxies that prefer their own zone.")
 @flag("--tag", "Tag for your own use; can be repeated.", to="tags", multiple=True)
-@duration("--drain", "50ms", "Delay between deregistering the instance and stopping COMMAND.")
+@flag(
+    "--drain",
+    "Delay between deregistering the instance and stopping COMMAND, in which requests in progress can finish.  "
+    "[default: 1s with --route or --traefik, otherwise 50ms]",
+    type=DURATION,
+    default=None,
+)
 @flag(
     "--stop-signal SIGNAL",
     "Signal that stops COMMAND, sent after the instance is deregistered. Signals other than this one, TERM and INT "
@@ -174,7 +180,9 @@ class Announce(Command):
     type=Parsed("signal", stop_signal),
     default=None,
 )
-@duration("--stop-timeout", "10s", "Kill COMMAND if it takes longer than this to stop.")
+@duration(
+    "--stop-timeout", "10s", "Kill COMMAND and its process group if they take longer than this to stop."
+)
 @flag(
     "--traefik RULE",
     "Also register the instance for Traefik's etcd provider, with this rule, for example "

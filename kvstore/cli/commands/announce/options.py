@@ -54,7 +54,7 @@ def options_with_defaults(*, interval: str, timeout: str) -> Callable[[Any], Any
             click.IntRange(0),
             5,
             "Flap damping: take the instance out of service for --hold if it fails more than this many times within "
-            "--flip-window; 0: off.",
+            "--flip-window, as long as another instance can serve; 0: off.",
         ),
         duration("--flip-window", "60s", "Time window for --flips."),
         duration(

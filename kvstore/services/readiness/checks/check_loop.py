@@ -1,17 +1,35 @@
-"""Checks an instance repeatedly, and reports when it becomes ready or unready."""
+"""Checks an instance repeatedly, and reports when it becomes ready or unready.
+
+Invariant: slow checks, rate limits and flap damping withhold an instance only while other instances can serve. The
+results are therefore judged twice:
+
+    strictly     leniently    the instance is
+    ready        ready        ready
+    not ready    ready        ready unless its siblings can replace it
+    not ready    not ready    not ready
+
+The lenient judgment has no flap damping, and counts a slow or rate-limited check as a success.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import random
 import re
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from kvstore.services.readiness.checks.health import CheckPolicy, Health
-from kvstore.services.readiness.checks.probe import SLOW, Answer, Probe
+from kvstore.services.readiness.checks.probe import Answer, Failure, Probe
+from kvstore.services.readiness.condition import STORED_ANSWERS, Condition
 from kvstore.shared.instance import State
+
+if TYPE_CHECKING:
+    from kvstore.services.readiness.checks.siblings import Siblings
 
 _NUMBERS = re.compile(r"\d+")
 ANSWER_CHARACTERS_MAX = 200
@@ -24,64 +42,141 @@ log = logging.getLogger(__name__)
 _awaiting_listener: set[Health] = set()  # the starting instances whose last connection was refused
 
 
-async def keep_checking(
-    probe: Probe,
-    policy: CheckPolicy,
-    on_change: OnChange,
-    state: State,
-    on_timeout: Callable[[Answer], Awaitable[Answer]] | None = None,
-) -> None:
-    """Checks the instance, starting in `state`, until canceled.
+class CheckLoop:
+    """Checks one instance, which has been in `state` since `since` on the monotonic clock.
 
     `on_change` is called for each transition to READY or FAILED. The call comes before logging, so that logging does
-    not delay the announcement. `on_change` is also called with an unchanged state when the reason for not being ready
-    changes. Once the instance has been ready, `on_timeout` may overrule a check that has timed out.
+    not delay the announcement. `on_change` is also called with an unchanged state when the instance's condition or the
+    reason for not being ready changes.
     """
-    health = Health(probe.policy(policy), time.monotonic(), random.Random(), state)
-    last_logged, probed_at, last_recorded = "", 0.0, None
-    is_slow, was_alive = False, state is State.READY
 
-    def record(answer: Answer) -> None:
-        nonlocal last_logged, last_recorded, is_slow
-        # Flap damping would keep a slow instance out of service after its replacement has gone.
-        has_changed = health.record(
-            answer.ok, time.monotonic(), may_damp=not (on_timeout and answer.is_timeout)
+    def __init__(
+        self,
+        probe: Probe,
+        policy: CheckPolicy,
+        siblings: Siblings,
+        on_change: OnChange,
+        *,
+        since: float,
+        state: State = State.STARTING,
+        condition: Condition = Condition.HEALTHY,
+        is_routed: bool = False,
+    ) -> None:
+        policy = probe.policy(policy)
+        self._probe = probe
+        self._siblings = siblings
+        self._on_change = on_change
+        self._is_routed = is_routed
+        strict_state = state if condition is Condition.HEALTHY else State.FAILED
+        self._strict = Health(policy, since, random.Random(), strict_state)
+        self._lenient = Health(replace(policy, max_flips=0), since, state=state)
+        self._impairment = condition  # as of the last check that succeeded only leniently
+        self._reported_state, self._reported_condition = state, condition
+        self._probed_at = 0.0
+        self._last_answer: Answer | None = None
+        self._last_remark = ""
+
+    async def run(self) -> None:
+        """Runs until canceled."""
+        probe, health = self._probe, self._strict
+        probe.on_answer = self._record
+        try:
+            while True:
+                await asyncio.sleep(max(0.0, health.next_probe_at - time.monotonic()))
+                self._probed_at = time.monotonic()
+                answer = await probe.ask()
+                if answer is not self._last_answer:  # an event-driven probe has already recorded it
+                    self._record(answer)
+                if self._depends_on_siblings:
+                    await self._serve_unless_replaced(answer)
+                else:
+                    self._siblings.close()
+                if health.flap_damping_s:
+                    await self._damp(answer)
+                if probe.was_refused and health.state is State.STARTING:
+                    _awaiting_listener.add(health)
+                    health.hasten(time.monotonic(), len(_awaiting_listener))
+                else:
+                    _awaiting_listener.discard(health)
+        finally:
+            _awaiting_listener.discard(health)
+            self._siblings.close()
+
+    @property
+    def _depends_on_siblings(self) -> bool:
+        return self._strict.state is not State.READY and self._lenient.state is State.READY
+
+    def _record(self, answer: Answer) -> None:
+        now, impairment = time.monotonic(), self._impairment_in(answer)
+        self._last_answer = answer
+        self._strict.record(answer.ok, now)
+        self._lenient.record(answer.ok or impairment is not None, now)
+        if impairment is not None:
+            self._impairment = impairment
+        if self._strict.state is State.READY:
+            if self._report_ready(Condition.HEALTHY):
+                log.info("ready after %.1f ms", self._strict.took_s * 1e3)
+            remark = f"not ready: {answer.reason}" if answer.reason else answer.note
+            if self._is_new(remark):
+                log.info("%s", remark)
+        elif not self._depends_on_siblings:
+            self._report_unready(answer)
+
+    def _impairment_in(self, answer: Answer) -> Condition | None:
+        """Returns the instance's condition if the check has failed although the instance may work."""
+        if answer.failure is Failure.RATE_LIMITED:
+            return Condition.RATE_LIMITED
+        # Without a route or an HTTP server, there is no sign of a site that would go down.
+        is_slow_site = answer.failure is Failure.SLOW_RESPONSE or (answer.is_timeout and self._is_routed)
+        return Condition.SLOW if is_slow_site and self._lenient.state is State.READY else None
+
+    async def _serve_unless_replaced(self, answer: Answer) -> None:
+        if self._reported_state is State.READY:
+            self._report_ready(self._impairment)
+        if await self._siblings.can_replace(self._impairment):
+            self._report_unready(answer)
+            return
+        self._report_ready(self._impairment)
+        self._strict.forget_flips(time.monotonic())
+        remark = f"{answer.reason}; the instance stays in service, because no other instance can replace it"
+        if answer.reason and self._is_new(remark):
+            log.warning("%s", remark)
+
+    async def _damp(self, answer: Answer) -> None:
+        """Waits until flap damping ends, or until the instance is needed."""
+        log.warning(
+            "the instance is flapping: withdrawn and not checked for %g s, unless no other instance can serve",
+            self._strict.flap_damping_s,
         )
-        if answer.ok and health.state is State.READY and (has_changed or is_slow != answer.is_timeout):
-            is_slow, took_ms = answer.is_timeout, 1000 * (time.monotonic() - probed_at)
-            on_change(State.READY, SLOW if is_slow else f"passed in {took_ms:.1f} ms", 0.0)
-        if has_changed and health.state is State.READY:
-            log.info("ready after %.1f ms", health.took_s * 1e3)
-        # A reason that differs only in numbers, such as a time or a process id, is not logged again.
-        comparable_reason = _NUMBERS.sub("", answer.reason or answer.note)
-        if has_changed and health.state is State.FAILED:
-            on_change(State.FAILED, answer.reason[:ANSWER_CHARACTERS_MAX], health.flap_damping_s)
-            log.warning("check failed: %s: withdrawing", answer.reason)
-            if health.flap_damping_s:
-                log.warning(
-                    "the instance is flapping: withdrawn and not checked for %g s", health.flap_damping_s
-                )
-        elif comparable_reason and comparable_reason != last_logged:
-            if answer.reason and health.state is not State.READY:
-                on_change(health.state, answer.reason[:ANSWER_CHARACTERS_MAX], 0.0)
-            log.info("%s", f"not ready: {answer.reason}" if answer.reason else answer.note)
-        last_logged, last_recorded = comparable_reason, answer
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._strict.next_probe_at - time.monotonic()):
+                await self._siblings.until_needed()
+            self._strict.forget_flips(time.monotonic())
+            self._on_change(State.FAILED, answer.reason[:ANSWER_CHARACTERS_MAX], 0.0)
 
-    probe.on_answer = record
-    try:
-        while True:
-            await asyncio.sleep(max(0.0, health.next_probe_at - time.monotonic()))
-            probed_at = time.monotonic()
-            answer = await probe.ask()
-            if answer.is_timeout and on_timeout is not None and was_alive:
-                answer = await on_timeout(answer)
-            if answer is not last_recorded:  # an event-driven probe has already passed it to record()
-                record(answer)
-            was_alive = health.state is State.READY or (was_alive and answer.is_timeout)
-            if probe.was_refused and health.state is State.STARTING:
-                _awaiting_listener.add(health)
-                health.hasten(time.monotonic(), len(_awaiting_listener))
-            else:
-                _awaiting_listener.discard(health)
-    finally:
-        _awaiting_listener.discard(health)
+    def _report_ready(self, condition: Condition) -> bool:
+        """Reports that the instance is ready in this condition. Returns False if that was known already."""
+        if (self._reported_state, self._reported_condition) == (State.READY, condition):
+            return False
+        self._reported_state, self._reported_condition = State.READY, condition
+        took_ms = 1000 * (time.monotonic() - self._probed_at)
+        self._on_change(State.READY, STORED_ANSWERS.get(condition) or f"passed in {took_ms:.1f} ms", 0.0)
+        return True
+
+    def _report_unready(self, answer: Answer) -> None:
+        is_new = self._is_new(f"not ready: {answer.reason}" if answer.reason else "")
+        if self._reported_state is State.READY:
+            self._reported_state = State.FAILED
+            reason = (
+                answer.reason or STORED_ANSWERS[self._impairment]
+            )  # Fewer than `rise` checks have passed.
+            self._on_change(State.FAILED, reason[:ANSWER_CHARACTERS_MAX], self._strict.flap_damping_s)
+            log.warning("check failed: %s: withdrawing", reason)
+        elif is_new:
+            self._on_change(self._reported_state, answer.reason[:ANSWER_CHARACTERS_MAX], 0.0)
+            log.info("not ready: %s", answer.reason)
+
+    def _is_new(self, remark: str) -> bool:
+        """Remembers a remark, and returns whether it differs from the last one in more than numbers, such as a time."""
+        previous, self._last_remark = self._last_remark, _NUMBERS.sub("", remark)
+        return self._last_remark not in ("", previous)

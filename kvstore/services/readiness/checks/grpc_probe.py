@@ -34,6 +34,8 @@ class GrpcProbe(NetworkProbe):
             try:
                 response = await check(HealthCheckRequest(service=self._service), timeout=self._timeout_s)
             except grpc.aio.AioRpcError as failure:
+                if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                    raise TimeoutError from None
                 raise NotReady(await self._reason(failure)) from None
         if response.status == HealthCheckResponse.SERVING:
             return Answer(True)
@@ -44,8 +46,6 @@ class GrpcProbe(NetworkProbe):
 
     async def _reason(self, failure: grpc.aio.AioRpcError) -> str:
         code, details = failure.code(), failure.details() or ""
-        if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-            return self._timeout_reason()
         if code is grpc.StatusCode.UNIMPLEMENTED:
             return "the server has no health service (grpc.health.v1): add it, or check tcp"
         if code is grpc.StatusCode.NOT_FOUND:

@@ -69,7 +69,7 @@ class Health:
         self._policy = policy
         self._random = random
         self.state = state
-        # How long the instance last took to become ready, counted from the first check or the failure.
+        # How long the instance last took to become ready, counted from its start or its failure.
         self.took_s = 0.0
         self.flap_damping_s = (
             0.0  # how long flap damping holds the instance in FAILED; 0 if it is not flapping
@@ -83,15 +83,14 @@ class Health:
         # The hold time of the last flip. It is reset once the instance has been ready for flip_window_s.
         self._hold_s = 0.0
 
-    def record(self, ok: bool, now: float, *, may_damp: bool = True) -> bool:
-        """Applies the result of a check. Returns whether the instance has become ready, or has failed. A failure counts
-        as a flip only if `may_damp` is true."""
+    def record(self, ok: bool, now: float) -> bool:
+        """Applies the result of a check. Returns whether the instance has become ready, or has failed."""
         self._successes = self._successes + 1 if ok else 0
         self._failures = 0 if ok else self._failures + 1
         previous_state, self.flap_damping_s = self.state, 0.0
         if previous_state is State.READY:
             if self._failures >= self._policy.fall:
-                self.flap_damping_s = self._record_flip(now) if may_damp else 0.0
+                self.flap_damping_s = self._record_flip(now)
                 self.state, self._state_since, self._successes = State.FAILED, now, 0
         elif self._successes >= self._policy.rise:
             self.state, self.took_s, self._state_since = State.READY, now - self._state_since, now
@@ -103,6 +102,13 @@ class Health:
         of such instances."""
         pause_s = max(REFUSED_PAUSE_S * sharing_count, REFUSED_FRACTION * (now - self._state_since))
         self.next_probe_at = min(self.next_probe_at, now + pause_s)
+
+    def forget_flips(self, now: float) -> None:
+        """Ends flap damping and resets its count, because no other instance can take the requests."""
+        if self.flap_damping_s:
+            self.next_probe_at = now
+        self._flips.clear()
+        self.flap_damping_s = self._hold_s = 0.0
 
     def _record_flip(self, now: float) -> float:
         """Records a flip. Returns the seconds to hold the instance in FAILED, or 0 if it is not flapping."""

@@ -11,10 +11,12 @@ import contextlib
 import http
 import re
 import ssl
+from dataclasses import replace
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit, urlunsplit
 
+from kvstore.services.readiness.checks.lingering import LingeringConnections
 from kvstore.services.readiness.checks.network_probe import NetworkProbe, tls_reason
-from kvstore.services.readiness.checks.probe import Answer, InvalidCheck, NotReady, without_password
+from kvstore.services.readiness.checks.probe import Answer, Failure, InvalidCheck, NotReady, without_password
 from kvstore.transport.tls.verification import https_context
 
 _STATUS = re.compile(rb"HTTP/1\.[01] (\d{3})[ \r\n]")
@@ -22,13 +24,20 @@ _LOCATION = re.compile(rb"^location:[ \t]*([^\r\n]*)", re.IGNORECASE | re.MULTIL
 # Limits on reading the data after the status line, which serves only to explain the result.
 _REST_BYTES = 4096
 _REST_TIMEOUT_S = 0.05
+_LATE_RESPONSE_S = 30.0
+"""The seconds for which a response is still accepted and discarded after its check has timed out."""
+# Status 404 is no rejection: the health page may not exist yet, while another virtual host answers every path.
+_FAILURES = {**dict.fromkeys(range(400, 500), Failure.REJECTED), 404: None, 429: Failure.RATE_LIMITED}
 
 
 class HttpProbe(NetworkProbe):
     """Succeeds if the status is 200 to 399. If `verify` is true, an HTTPS server must have a trusted certificate.
-    `host` replaces the URL's host in the Host header. Raises InvalidCheck for an invalid URL."""
+    `host` replaces the URL's host in the Host header. Until a check has passed, a rejected request is repeated with
+    `fallback_host`, and the header that passes is kept. Raises InvalidCheck for an invalid URL."""
 
-    def __init__(self, url: str, timeout_s: float, *, verify: bool = True, host: str = "") -> None:
+    def __init__(
+        self, url: str, timeout_s: float, *, verify: bool = True, host: str = "", fallback_host: str = ""
+    ) -> None:
         try:
             parts = urlsplit(url)
             port = parts.port
@@ -43,11 +52,36 @@ class HttpProbe(NetworkProbe):
         self._path = parts.path or "/"
         self._has_login = parts.username is not None
         self._request = _request(parts, host)
+        self._fallback_host = fallback_host
+        self._fallback_request = _request(parts, fallback_host)
+        self._lingering = LingeringConnections()
+
+    def close(self) -> None:
+        self._lingering.close()
+
+    def _timeout_failure(self) -> Failure:
+        return Failure.SLOW_RESPONSE if self._is_connected else Failure.TIMEOUT
 
     async def _ask(self) -> Answer:
+        answer = await self._send(self._request)
+        if answer.failure is Failure.REJECTED and self._fallback_host:
+            rejection, header = answer.reason, f"Host: {self._fallback_host}"
+            answer = await self._send(self._fallback_request)
+            if answer.ok:
+                self._request = self._fallback_request
+                answer = replace(answer, note=answer.note or f"the check passes only with {header}")
+            elif answer.reason != rejection:
+                answer = replace(answer, reason=f"{rejection}; with {header}, {answer.reason}")
+        if answer.ok:
+            self._fallback_host = ""
+        return answer
+
+    async def _send(self, request: bytes) -> Answer:
         reader, writer = await self._connect()
+        # An endless response must not occupy a single-threaded server until the next check times out.
+        linger_s = self._timeout_s / 2
         try:
-            writer.write(self._request)
+            writer.write(request)
             status = await self._read_status(reader)
             if status < 300:
                 return Answer(True)
@@ -57,8 +91,11 @@ class HttpProbe(NetworkProbe):
             raise NotReady(tls_reason(error, self._host)) from None
         except (OSError, ValueError) as error:
             raise NotReady(f"the connection broke: {error}") from None
+        except asyncio.CancelledError:
+            linger_s = _LATE_RESPONSE_S
+            raise
         finally:
-            writer.transport.abort()
+            self._lingering.add(reader, writer, linger_s)
 
     async def _read_status(self, reader: asyncio.StreamReader) -> int:
         """Returns the final status code, skipping interim 1xx responses (RFC 9110, section 15.2)."""
@@ -94,7 +131,7 @@ class HttpProbe(NetworkProbe):
             hint = f": the server has no page {self._path}"
         else:
             hint = next((f" ({known.phrase})" for known in http.HTTPStatus if known == status), "")
-        return Answer(False, f"HTTP status {status}{hint}")
+        return Answer(False, f"HTTP status {status}{hint}", failure=_FAILURES.get(status))
 
     def _not_http(self, received: bytes) -> str:
         """Returns the failure reason for a response that is not HTTP/1."""

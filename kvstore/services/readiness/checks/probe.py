@@ -6,15 +6,24 @@ import asyncio
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import lru_cache
 
 from kvstore.services.readiness.checks.health import CheckPolicy
 from kvstore.services.readiness.process import Child
+from kvstore.shared.instance import Instance
 
 AND = " && "
-SLOW = "the check timed out"
-"""The `answer` of a ready instance whose last check timed out (last_instance.py)."""
 _PASSWORD = re.compile(r"(//[^/?#@:]*:)[^/?#@]*@")
+
+
+class Failure(Enum):
+    """The kinds of failed check that are treated specially."""
+
+    TIMEOUT = auto()
+    SLOW_RESPONSE = auto()  # a timeout after an HTTP server has accepted the connection
+    RATE_LIMITED = auto()  # HTTP status 429
+    REJECTED = auto()  # an HTTP status with which servers reject an unknown Host header
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +33,11 @@ class Answer:
     ok: bool
     reason: str = ""  # why the check failed, and what may help; "" if it succeeded
     note: str = ""  # a remark to log about a check that succeeded
-    is_timeout: bool = field(default=False, compare=False)
+    failure: Failure | None = field(default=None, compare=False)
+
+    @property
+    def is_timeout(self) -> bool:
+        return self.failure in (Failure.TIMEOUT, Failure.SLOW_RESPONSE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,10 +57,11 @@ class Forwarding:
 
 @dataclass(frozen=True, slots=True)
 class CheckTarget:
-    """Adapts a network check to a container."""
+    """Adapts a network check to a container or a route."""
 
     address: str = ""  # the address to check instead of the announced one
     host: str = ""  # the Host header of an HTTP check, instead of the address
+    fallback_host: str = ""  # the Host header that a /PATH check tries if the address is rejected
     is_forwarded: bool = False  # whether a forwarder accepts connections even if the application does not
     forwarding: Forwarding | None = None  # only for Podman and rootless Docker
 
@@ -96,15 +110,26 @@ class Probe:
         except NotReady as error:
             return Answer(False, str(error))
         except TimeoutError:
-            return Answer(False, self._timeout_reason(), is_timeout=True)
+            return Answer(False, self._timeout_reason(), failure=self._timeout_failure())
         except Exception as error:  # the next check may succeed
             return Answer(False, f"the check could not be run: {error!r}")
 
     async def _ask(self) -> Answer:
         raise NotImplementedError
 
+    def _timeout_failure(self) -> Failure:
+        return Failure.TIMEOUT
+
     def _timeout_reason(self) -> str:
         return f"no response within {self._timeout_s:g} s"
+
+
+def routed_host(instance: Instance) -> str:
+    """Returns a Host header that routed requests to the instance have, or "" if the instance has no route."""
+    hosts = [route.partition("/")[0] for route in instance.routes]
+    if instance.redirect_to in hosts:
+        return instance.redirect_to
+    return min(hosts, key=lambda host: "*" in host, default="").replace("*", "www")
 
 
 def without_password(check: str) -> str:

@@ -31,6 +31,7 @@ from kvstore.services.readiness.checks.probe import (
     AS_ANNOUNCED,
     Answer,
     CheckTarget,
+    Failure,
     InvalidCheck,
     Probe,
     split_checks,
@@ -46,6 +47,7 @@ KINDS = (
     *("file:PATH", "cmd:COMMAND", "notify", "none"),
 )
 _OUTPUT_BYTES = 2048
+_LENIENCY: dict[Failure | None, int] = {Failure.TIMEOUT: 1, Failure.SLOW_RESPONSE: 2, Failure.RATE_LIMITED: 3}
 
 
 class NoProbe(Probe):
@@ -56,7 +58,7 @@ class NoProbe(Probe):
 
 
 class AllProbe(Probe):
-    """Runs several checks concurrently and reports the first one that fails."""
+    """Runs several checks concurrently and reports the most serious failure."""
 
     def __init__(self, probes: Sequence[Probe], timeout_s: float) -> None:
         super().__init__(timeout_s)
@@ -64,7 +66,13 @@ class AllProbe(Probe):
 
     async def ask(self) -> Answer:
         answers = await asyncio.gather(*(probe.ask() for probe in self._probes))
-        return next((answer for answer in answers if not answer.ok), answers[0])
+        failed = (answer for answer in answers if not answer.ok)
+        # A slow or rate-limited check may be excused, so it must not hide another failure.
+        return min(failed, key=lambda answer: _LENIENCY.get(answer.failure, 0), default=answers[0])
+
+    def close(self) -> None:
+        for probe in self._probes:
+            probe.close()
 
 
 class FileProbe(Probe):
@@ -175,7 +183,9 @@ def make_network_probe(
             return ForwardedTcpProbe(address, timeout_s, target.forwarding)
         return TcpProbe(address, timeout_s)
     if check.startswith("/"):
-        return HttpProbe(f"http://{address}{check}", timeout_s, host=target.host)
+        return HttpProbe(
+            f"http://{address}{check}", timeout_s, host=target.host, fallback_host=target.fallback_host
+        )
     try:
         if kind == "tcp":
             host, port = split_address(rest)

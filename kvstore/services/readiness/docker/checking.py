@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from kvstore.services.readiness.checks.probe import AND, CheckTarget, Forwarding, split_checks
+from kvstore.services.readiness.checks.probe import AND, CheckTarget, Forwarding, routed_host, split_checks
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.labels import Labels
-from kvstore.shared.instance import Instance
 
 if TYPE_CHECKING:
     from kvstore.services.readiness.docker.description import Container
@@ -37,7 +36,7 @@ def with_check(site: Site, container: Container, labels: Labels, address: str) -
     is_forwarded = is_forwarded and not direct_address
     target = CheckTarget(
         address=direct_address if check == "tcp" else "",
-        host=_routed_host(labels.instance) if _is_for_container(labels.check) else "",
+        host=routed_host(labels.instance) if _is_for_container(labels.check) else "",
         is_forwarded=is_forwarded,
         forwarding=_forwarding(site, container) if is_forwarded else None,
     )
@@ -79,11 +78,3 @@ def _at_container(check: str, site: Site, container: Container, labels: Labels) 
     at_port = labels._replace(port=port)
     address = site.direct_address(container, at_port) or site.address_of(container, at_port)
     return f"{match['start']}{'127.0.0.1' if address.startswith(':') else ''}{address}{match['rest']}"
-
-
-def _routed_host(instance: Instance) -> str:
-    """Returns a Host header that routed requests to the instance have, or "" if the instance has no route."""
-    hosts = [route.partition("/")[0] for route in instance.routes]
-    if instance.redirect_to in hosts:
-        return instance.redirect_to
-    return min(hosts, key=lambda host: "*" in host, default="").replace("*", "www")

@@ -132,7 +132,6 @@ class ContainerPlans:
             policy=replace(
                 plan.policy, interval_s=labels.check_interval_s or plan.policy.interval_s, retry_s=RETRY_S
             ),
-            keeps_last_instance=bool(instance.routes),
         )
         if self._containers.site.is_only_host and not labels.needs_engine:
             plan = replace(plan, ttl_ms=ONLY_HOST_TTL_MS, grace_ms=ONLY_HOST_TTL_MS)

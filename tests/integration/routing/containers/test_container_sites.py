@@ -11,7 +11,6 @@ import pytest
 from aiohttp import web
 
 from kvstore.client import Client
-from kvstore.services.readiness.checks.probe import SLOW
 from kvstore.services.readiness.stored import load, load_routes
 from kvstore.services.routing.candidates import route_candidates
 from kvstore.shared.instance import ROOT
@@ -191,7 +190,7 @@ async def test_slowness_removes_an_instance_only_while_another_one_serves(host):
     host.hung.add("b")
     await host.until_served({"a.example": "a b"})
     last = (await host.instances())["b"]
-    assert (last.answer, last.since_ms) == (SLOW, since_ms)
+    assert (last.answer, last.since_ms) == ("the check timed out", since_ms)
 
 
 async def test_a_slow_instance_stays_ready_when_the_announcer_restarts(host):
@@ -205,7 +204,7 @@ async def test_a_slow_instance_stays_ready_when_the_announcer_restarts(host):
     async def is_slow():
         instance = (await host.instances())["a"]
         assert instance.is_ready
-        return instance.answer == SLOW
+        return instance.answer == "the check timed out"
 
     await until(is_slow)
 

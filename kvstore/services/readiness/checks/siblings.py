@@ -1,0 +1,135 @@
+"""Finds out whether other instances can take the requests of a slow, rate-limited or flapping instance.
+
+An instance yields only to instances in a better condition, and only after the store shows its own condition. Of
+instances that become slow together, even on different hosts, at least one therefore stays in service.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from kvstore.client import Client, ClientError
+from kvstore.client.errors import PermissionDenied
+from kvstore.services.readiness.condition import Condition, condition_of
+from kvstore.services.readiness.stored import follow_view
+from kvstore.shared.instance import Instance, prefix
+from kvstore.shared.instance_table import InstanceTable
+
+if TYPE_CHECKING:
+    from kvstore.client import View
+
+OUTAGE_S = 5.0
+"""The seconds without contact with the store after which no sibling is relied on. An election takes less time."""
+RECHECK_S = 1.0
+"""The longest wait in seconds for a change in the store, and the pause before a failed watch is retried."""
+
+
+def has_replacement(instance: Instance, condition: Condition, stored: InstanceTable) -> bool:
+    """Returns whether each of the instance's routes has a usable instance that is better than `condition`."""
+    better = [
+        other
+        for _, other in stored
+        if other.is_ready
+        and other.weight
+        and condition_of(other) > condition
+        and not _is_same(other, instance)
+    ]
+    return bool(better) and all(
+        any(other.serves_all_routes or route in other.routes for other in better) for route in instance.routes
+    )
+
+
+def _is_same(stored: Instance, instance: Instance) -> bool:
+    return (stored.id, stored.address) == (instance.id, instance.address)  # A standby shares only the ID.
+
+
+class Siblings:
+    """The other instances of an instance's service. They are watched from the first question until close(), so a
+    healthy instance costs the store nothing."""
+
+    def __init__(self, client: Client, instance: Callable[[], Instance]) -> None:
+        """`instance` returns the instance with its present address."""
+        self._client = client
+        self._instance = instance
+        self._task: asyncio.Task[None] | None = None
+        self._changed = asyncio.Event()
+        self._view: View | None = None
+        self._stored: InstanceTable | None = None
+        self._is_forbidden = False
+        self._contact_lost_at = math.inf
+
+    async def can_replace(self, condition: Condition) -> bool:
+        """Returns whether the instance may leave its requests to others. If the instance is in service, the caller
+        must have published `condition`."""
+        await self._watch()
+        if not self._has_replacement(condition):
+            return False
+        is_published = await self._until(lambda: self._is_published(condition), RECHECK_S)
+        return is_published and self._has_replacement(condition)
+
+    async def until_needed(self) -> None:
+        """Waits until no healthy instances can take the requests of the withdrawn instance."""
+        await self._watch()
+        while not await self._until(lambda: not self._has_replacement(Condition.RATE_LIMITED), RECHECK_S):
+            pass
+
+    def close(self) -> None:
+        """Stops watching until the next question."""
+        if self._task is not None:
+            self._task.cancel()
+            self._task = self._view = self._stored = None
+            self._is_forbidden, self._contact_lost_at = False, math.inf
+
+    def _has_replacement(self, condition: Condition) -> bool:
+        if self._is_forbidden:  # Otherwise, a hung instance would keep its traffic despite healthy siblings.
+            return True
+        if self._view is None or self._stored is None:
+            return False
+        now = time.monotonic()
+        is_in_contact = self._view.status.state == "running"
+        self._contact_lost_at = math.inf if is_in_contact else min(self._contact_lost_at, now)
+        is_current = now - self._contact_lost_at < OUTAGE_S
+        return is_current and has_replacement(self._instance(), condition, self._stored)
+
+    def _is_published(self, condition: Condition) -> bool:
+        instance = self._instance()
+        own = None if self._stored is None else self._stored.get(instance.key)
+        return (
+            own is None or not own.is_ready or not _is_same(own, instance) or condition_of(own) <= condition
+        )
+
+    async def _watch(self) -> None:
+        if self._task is None:
+            self._task = asyncio.create_task(self._follow(), name="siblings")
+            await self._until(lambda: self._stored is not None or self._is_forbidden, OUTAGE_S)
+
+    async def _follow(self) -> None:
+        while True:
+            try:
+                async with self._client.view(prefix(self._instance().service)) as self._view:
+                    await follow_view(self._view, self._on_change)
+            except PermissionDenied:
+                self._stored, self._is_forbidden = None, True
+                self._changed.set()
+                return
+            except ClientError:
+                pass  # The registration logs the store's errors.
+            await asyncio.sleep(RECHECK_S)
+
+    def _on_change(self, stored: InstanceTable) -> None:
+        self._stored = stored
+        self._changed.set()
+
+    async def _until(self, is_met: Callable[[], bool], timeout_s: float) -> bool:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not is_met():
+                    self._changed.clear()
+                    await self._changed.wait()
+                return True
+        return False

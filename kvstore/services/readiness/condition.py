@@ -1,0 +1,25 @@
+"""Ranks ready instances by how well they respond to their checks. Pure."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+from kvstore.shared.instance import Instance
+
+
+class Condition(IntEnum):
+    """How well a ready instance responds, from worst to best. An instance yields its traffic to a better one."""
+
+    SLOW = 0
+    RATE_LIMITED = 1
+    HEALTHY = 2
+
+
+STORED_ANSWERS = {Condition.SLOW: "the check timed out", Condition.RATE_LIMITED: "the check is rate-limited"}
+"""The `answer` of a ready instance that is not healthy. Announcers of other versions compare these texts."""
+_CONDITIONS = {answer: condition for condition, answer in STORED_ANSWERS.items()}
+
+
+def condition_of(instance: Instance) -> Condition:
+    """Returns the condition that a ready instance has reported."""
+    return _CONDITIONS.get(instance.answer, Condition.HEALTHY)

@@ -1,0 +1,79 @@
+"""Finds the listening TCP sockets of this host and their processes. Without Linux's /proc, it finds none."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import os
+import socket
+import struct
+from collections.abc import Collection
+from pathlib import Path
+
+from kvstore.shared.instance import LOOPBACK, split_address
+
+_LISTEN = "0A"  # the state TCP_LISTEN in /proc/net/tcp
+_LOCAL_ADDRESS_COLUMN, _STATE_COLUMN, _INODE_COLUMN = 1, 3, 9
+
+
+def listening_inodes(port: int, host: str = "") -> set[int]:
+    """Returns the inodes of the sockets that listen on the port, and on the IP address `host` if one is given."""
+    inodes = set()
+    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
+        with contextlib.suppress(OSError), open(table) as lines:
+            for fields in map(str.split, itertools.islice(lines, 1, None)):
+                if fields[_STATE_COLUMN] != _LISTEN:  # Thousands of connections may follow the listeners.
+                    break
+                address, _, local_port = fields[_LOCAL_ADDRESS_COLUMN].partition(":")
+                if int(local_port, 16) == port and (not host or _decode(address) in (host, "0.0.0.0", "::")):
+                    inodes.add(int(fields[_INODE_COLUMN]))
+    return inodes
+
+
+def socket_descriptors(pid: int, inodes: Collection[int]) -> dict[int, int]:
+    """Returns the descriptors of a process that refer to these sockets, each with its inode."""
+    links, descriptors = {f"socket:[{inode}]": inode for inode in inodes}, {}
+    with contextlib.suppress(OSError):
+        for name in os.listdir(f"/proc/{pid}/fd") if inodes else ():
+            with contextlib.suppress(OSError):
+                if (inode := links.get(os.readlink(f"/proc/{pid}/fd/{name}"))) is not None:
+                    descriptors[int(name)] = inode
+    return descriptors
+
+
+def occupant(address: str) -> str:
+    """Describes the local process that listens on HOST:PORT, or returns "" if there is none. No connection is made."""
+    host, port = split_address(address)
+    host = LOOPBACK if host == "localhost" else host
+    try:
+        # Binding takes microseconds, whereas reading the table would delay every command by milliseconds.
+        family, _, _, _, target = socket.getaddrinfo(host.encode(), port, flags=socket.AI_NUMERICHOST)[0]
+        with socket.socket(family) as trial:
+            trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            trial.bind(target)
+    except socket.gaierror:  # Resolving a host name could block.
+        return _owner(listening_inodes(port))
+    except PermissionError:
+        return _owner(listening_inodes(port, host))
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            return _owner(listening_inodes(port, host)) or "another process"
+    return ""
+
+
+def _owner(inodes: set[int]) -> str:
+    if not inodes:
+        return ""
+    for pid in sorted(map(int, filter(str.isdigit, os.listdir("/proc")))):
+        if socket_descriptors(pid, inodes):
+            with contextlib.suppress(OSError):
+                return f"{Path(f'/proc/{pid}/comm').read_text(errors='replace').strip()} (pid {pid})"
+    return "another process"
+
+
+def _decode(address: str) -> str:
+    """Returns the IP address that the kernel has printed as 32-bit words in native byte order."""
+    packed = b"".join(struct.pack("=I", int(address[at : at + 8], 16)) for at in range(0, len(address), 8))
+    family = socket.AF_INET if len(packed) == 4 else socket.AF_INET6
+    return socket.inet_ntop(family, packed).removeprefix("::ffff:")

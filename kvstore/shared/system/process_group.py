@@ -1,0 +1,98 @@
+"""Stops the processes that a command leaves in its process group, such as the server of `npm start`.
+
+A process is signaled only after its parent has exited, and only once. A master process behind a start script can
+therefore stop its workers in its own way, as it does if it is the command itself. The server is stopped first,
+because it may need the other processes, such as the `tee` that receives its log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+from kvstore.shared.system.listening_sockets import listening_inodes, socket_descriptors
+
+POLL_S = 0.1
+"""The seconds between searches for processes. An orphan has this long to react to a signal from its parent."""
+# The positions of fields in /proc/PID/stat, counted from the one after the program's name (proc_pid_stat(5)).
+_STATE, _PARENT, _CAUGHT_SIGNALS = 0, 1, 31
+
+
+class _Member(NamedTuple):
+    parent: int
+    caught_signals: int  # a bit mask
+
+    def catches(self, number: int) -> bool:
+        return bool(self.caught_signals >> (number - 1) & 1)
+
+
+def _topmost(pid: int, members: dict[int, _Member]) -> int:
+    """Returns the process's oldest ancestor among the members, or the process itself."""
+    while members[pid].parent in members:
+        pid = members[pid].parent
+    return pid
+
+
+class ProcessGroup:
+    """The process group of a command."""
+
+    def __init__(self, group_id: int) -> None:
+        self._id = group_id
+        self._is_gone = False  # Once the group has been empty, its ID may be reused.
+        self._servers: dict[int, set[int]] = {}  # the inodes of the listening sockets, by process
+
+    def signal(self, number: int) -> bool:
+        """Sends a signal to all processes in the group. Returns whether any has received it."""
+        if not self._is_gone:
+            try:
+                os.killpg(self._id, number)
+            except ProcessLookupError:
+                self._is_gone = True
+            except PermissionError:
+                return False
+        return not self._is_gone
+
+    def note_servers(self, port: int) -> None:
+        """Records which of the command's descendants listen on the port, before the command is signaled."""
+        if descendants := self._members().keys() - {self._id}:
+            inodes = listening_inodes(port)
+            self._servers = {pid: inodes for pid in descendants if socket_descriptors(pid, inodes)}
+
+    async def stop_orphans(self, stop_signal: int | None) -> None:
+        """Waits until the group of the exited command is empty. Each orphan gets `stop_signal` if it has a handler for
+        that signal, and SIGTERM otherwise."""
+        seen: set[int] = set()
+        while members := self._members():
+            orphans = {_topmost(pid, members) for pid in members.keys() & self._servers or members} - seen
+            seen |= orphans
+            await asyncio.sleep(POLL_S)
+            for pid in orphans:
+                number = stop_signal if stop_signal and members[pid].catches(stop_signal) else signal.SIGTERM
+                with contextlib.suppress(ProcessLookupError, PermissionError):
+                    if pid < 0 or (os.getpgid(pid) == self._id and not self._is_stopping(pid)):
+                        os.kill(pid, number)
+                        os.kill(pid, signal.SIGCONT)
+
+    def _is_stopping(self, pid: int) -> bool:
+        """Returns whether a server has closed its port. Another signal could then abort its last requests."""
+        return pid in self._servers and not socket_descriptors(pid, self._servers[pid])
+
+    def _members(self) -> dict[int, _Member]:
+        """Returns the group's live processes by ID. Without /proc, the negative ID stands for the whole group."""
+        if not self.signal(0):
+            return {}
+        if sys.platform != "linux" or not os.path.exists("/proc/self"):
+            return {-self._id: _Member(parent=0, caught_signals=-1)}
+        members = {}
+        for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+            with contextlib.suppress(OSError):
+                if os.getpgid(pid) == self._id:
+                    fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+                    if fields and fields[_STATE] != b"Z":
+                        members[pid] = _Member(int(fields[_PARENT]), int(fields[_CAUGHT_SIGNALS]))
+        return members

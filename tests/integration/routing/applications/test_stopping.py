@@ -1,0 +1,161 @@
+"""Stopping an announcer stops its command's process group, parents first. These tests need no store."""
+
+import asyncio
+import os
+import pty
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvstore.shared.system.listening_sockets import occupant
+from tools.launcher.ports import free_ports
+from tools.launcher.process import Programs
+from tools.launcher.waiting import wait_for
+
+ANNOUNCE = [sys.executable, "-m", "kvstore.cli.main", "--endpoints=127.0.0.1:1", "announce"]
+# After the first stop signal, the master closes its port and needs 0.6 s. Both processes print every signal.
+SERVER = """
+import os, signal, socket, sys, time
+stop_signals = {signal.SIGTERM, signal.SIGINT, signal.SIGUSR1}
+received = []
+def record(number, _):
+    received.append(number)
+    os.write(1, f"{'master' if worker else 'worker'} got {signal.Signals(number).name}\\n".encode())
+for number in stop_signals:
+    signal.signal(number, record)
+if not (worker := os.fork()):
+    time.sleep(60)
+    sys.exit()
+with socket.create_server(("127.0.0.1", int(sys.argv[1]))):
+    for _ in range(12000):
+        received or time.sleep(0.005)
+time.sleep(0.6)
+os.kill(worker, signal.SIGKILL)
+os.wait()
+os.write(1, b"master finished\\n")
+"""
+
+
+@pytest.fixture
+async def programs():
+    async with Programs() as started:
+        yield started
+
+
+@pytest.fixture
+def command(tmp_path):
+    """A function that returns the command that announces a shell script, in which SERVER stands for the server."""
+    port = free_ports(1)[0]
+    (tmp_path / "server.py").write_text(SERVER)
+    server = f"{sys.executable} {tmp_path}/server.py {port}"
+    return lambda script, *flags: [
+        *(*ANNOUNCE, "web", f"--address=:{port}", *flags),
+        *("--", "sh", "-c", script.replace("SERVER", server)),
+    ]
+
+
+async def start(programs, words):
+    announcer = await programs.start("a", words)
+    await announcer.wait_line("ready after")
+    return announcer
+
+
+def is_running(pid):
+    try:
+        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
+    except OSError:
+        return False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("script", "flags", "received"),
+    [
+        ("exec SERVER", [], "SIGTERM"),
+        ("SERVER; true", [], "SIGTERM"),
+        ("sh -c 'SERVER; true'; true", [], "SIGTERM"),
+        ("SERVER | cat", [], "SIGTERM"),
+        ("trap 'kill $!' TERM; SERVER & wait", [], "SIGTERM"),
+        ("(trap '' USR1; exec sleep 60) & SERVER; true", ["--stop-signal=USR1"], "SIGUSR1"),
+    ],
+)
+async def test_only_the_master_is_signaled_and_only_once(programs, command, script, flags, received):
+    announcer = await start(programs, command(script, *flags))
+    await announcer.stop(timeout_s=30)
+    lines = [line for line in announcer.lines if line.startswith(("master", "worker")) or "killed" in line]
+    assert lines == [f"master got {received}", "master finished"]
+
+
+@pytest.mark.slow
+async def test_stubborn_orphan_is_killed_and_a_daemon_is_left_alone(programs, command):
+    script = "setsid sh -c 'echo daemon $$; exec sleep 60' & "
+    script += "sh -c 'trap \"\" TERM; echo orphan $$; exec sleep 60'; true"
+    announcer = await start(programs, command(script, "--check=none", "--stop-timeout=500ms"))
+    daemon, orphan = [int((await announcer.wait_line(rf"^{kind} (\d+)"))[1]) for kind in ("daemon", "orphan")]
+    assert await announcer.stop(timeout_s=30) == 128 + signal.SIGTERM
+    assert (is_running(daemon), is_running(orphan)) == (True, False)
+    os.kill(daemon, signal.SIGKILL)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("status", [0, 1])
+async def test_only_a_successful_command_may_leave_a_background_process(programs, command, status):
+    announcer = await programs.start("a", command(f"sleep 60 & echo background $!; exit {status}"))
+    pid = int((await announcer.wait_line(r"^background (\d+)"))[1])
+    assert await announcer.wait_exit() == status
+    assert is_running(pid) == (status == 0)
+    if status == 0:
+        os.kill(pid, signal.SIGKILL)
+
+
+@pytest.mark.slow
+def test_ctrl_c_reaches_the_whole_group(command, tmp_path):
+    controller, terminal = pty.openpty()
+    log = tmp_path / "log"
+    words = ["setsid", "--ctty", "--wait", *command("SERVER; true")]
+    with log.open("w") as output, subprocess.Popen(words, stdin=terminal, stdout=output, stderr=output):
+        wait_for(lambda: "ready after" in log.read_text())
+        os.write(controller, b"\x03")
+    os.close(terminal)
+    os.close(controller)
+    lines = sorted(line for line in log.read_text().splitlines() if line.startswith(("master", "worker")))
+    assert lines == ["master finished", "master got SIGINT", "worker got SIGINT"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["command", "file"])
+async def test_second_signal_ends_the_drain(programs, command, tmp_path, form):
+    (tmp_path / "web.yaml").write_text(
+        "service: web\naddress: :1\ncheck: none\ndrain: 1h\ncommand: sleep 600"
+    )
+    words = (
+        command("SERVER; true", "--drain=1h") if form == "command" else [*ANNOUNCE, "folder", str(tmp_path)]
+    )
+    announcer = await start(programs, words)
+    announcer.signal(signal.SIGTERM)
+    await announcer.wait_line("withdrawing")
+    await asyncio.sleep(1.5)
+    assert announcer.status is None
+    assert await announcer.stop(timeout_s=30) == (128 + signal.SIGTERM if form == "command" else 0)
+
+
+@pytest.mark.slow
+async def test_busy_address_is_announced_with_a_warning(programs):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        announcer = await start(programs, [*ANNOUNCE, "web", f"--address=:{port}", "--", "sleep", "60"])
+        await announcer.wait_line(rf"warning: 127.0.0.1:{port} is already in use by .* \(pid {os.getpid()}\)")
+
+
+def test_only_a_listener_on_the_same_address_is_an_occupant():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        assert occupant(f"localhost:{port}").endswith(f"(pid {os.getpid()})")
+        assert occupant(f"127.0.0.2:{port}") == ""
+        with socket.create_connection(server.getsockname()):
+            server.accept()[0].close()
+    assert occupant(f"127.0.0.1:{port}") == "", "a connection in TIME_WAIT is no occupant"

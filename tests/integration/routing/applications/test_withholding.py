@@ -1,0 +1,130 @@
+"""Slow checks, status 429 and flap damping withhold an instance only while another instance can serve."""
+
+import asyncio
+import contextlib
+import random
+from dataclasses import replace
+
+import pytest
+
+from kvstore.client import Client
+from kvstore.services.readiness.announcer import Plan
+from kvstore.services.readiness.announcer_pool import AnnouncerPool
+from kvstore.services.readiness.checks.health import CheckPolicy
+from kvstore.services.readiness.condition import Condition, condition_of
+from kvstore.shared.instance import Instance
+from tests.support.depth import scaled
+from tests.support.routing.announcements import stored, until_stored
+from tests.support.tcp_server import tcp_server
+from tools.launcher.waiting import until
+
+HUNG = 0
+CONDITIONS = {200: Condition.HEALTHY, 429: Condition.RATE_LIMITED, HUNG: Condition.SLOW}
+
+
+class Service:
+    """Instances whose checks get the status in `statuses`. Each instance has its own announcer and connection."""
+
+    def __init__(self, env, stack):
+        self._env, self._stack = env, stack
+        self.statuses = {}
+
+    async def add(self, name, *, routes=("a.example",), instance_id=None, **policy):
+        async def respond(reader, writer):
+            await reader.readuntil(b"\r\n\r\n")
+            if self.statuses[name] == HUNG:
+                await reader.read()
+            else:
+                writer.write(b"HTTP/1.1 %d Status\r\n\r\n" % self.statuses[name])
+
+        self.statuses[name] = 200
+        enter = self._stack.enter_async_context
+        instance = Instance(
+            self._env.service, instance_id or name, await enter(tcp_server(respond)), routes=routes
+        )
+        pool = await enter(AnnouncerPool(await enter(Client(self._env.endpoint)), None))
+        plan = Plan(instance, "/", check_timeout_s=0.3, policy=CheckPolicy(interval_s=0.02, **policy))
+        pool.announce({instance.key: plan})
+        await until(lambda: not pool.problem(instance.key) or (pool.registrations() and instance_id))
+        return pool, plan
+
+    async def until_ready(self, **conditions):
+        async def matches():
+            instances = (await stored(self._env)).values()
+            return {one.id: condition_of(one) for one in instances if one.is_ready} == conditions
+
+        await until(matches, f"{conditions} with {self.statuses}")
+
+
+@pytest.fixture
+async def service(env):
+    async with contextlib.AsyncExitStack() as stack:
+        yield Service(env, stack)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("routes", [("a.example",), ()])
+async def test_exactly_the_instances_in_the_best_condition_serve(service, routes):
+    generator, statuses = random.Random(len(routes)), service.statuses
+    for name in "abc":
+        await service.add(name, routes=routes)
+    has_failed = set()  # An instance that hangs after an error has shown no sign of life.
+    for _ in range(scaled(25)):
+        for name in generator.sample("abc", generator.randint(1, 3)):
+            statuses[name] = generator.choice(
+                [200, 429, 503] if name in has_failed else [200, 429, 503, HUNG, HUNG]
+            )
+            if statuses[name] == 503:
+                has_failed.add(name)
+        working = {name: CONDITIONS[status] for name, status in statuses.items() if status != 503}
+        best = {name: one for name, one in working.items() if one == max(working.values())}
+        await service.until_ready(**best)
+        has_failed -= best.keys()
+
+
+async def test_flap_damping_ends_when_the_sibling_fails(env, service):
+    await service.add("a", max_flips=1, hold_s=200)
+    await service.add("b")
+    for status, serving in [(200, "ab"), (503, "b")] * 2:
+        service.statuses["a"] = status
+        await until_stored(env, *serving)
+    service.statuses["a"] = 200
+    await asyncio.sleep(0.3)
+    assert (await stored(env))["a"].held_until_ms
+    service.statuses["b"] = 503
+    for status, serving in [(200, "a"), (503, "")] * 4:
+        service.statuses["a"] = status
+        await until_stored(env, *serving)
+
+
+async def test_sibling_with_other_routes_is_no_replacement(service):
+    await service.add("a")
+    await service.add("b", routes=("b.example",))
+    service.statuses["a"] = 429
+    for _ in range(3):
+        await asyncio.sleep(0.1)
+        await service.until_ready(a=Condition.RATE_LIMITED, b=Condition.HEALTHY)
+
+
+async def test_condition_is_cleared_after_an_update(service):
+    pool, plan = await service.add("a")
+    service.statuses["a"] = 429
+    await service.until_ready(a=Condition.RATE_LIMITED)
+    service.statuses["a"] = 200
+    pool.announce({plan.instance.key: replace(plan, instance=replace(plan.instance, weight=7))})
+    await service.until_ready(a=Condition.HEALTHY)
+
+
+@pytest.mark.slow
+async def test_standby_with_the_same_id_replaces_a_hung_instance(env, service):
+    await service.add("a")
+    await until_stored(env, "a")
+    _, standby = await service.add("standby", instance_id="a")
+    service.statuses["a"] = HUNG
+
+    async def is_replaced():
+        return [one.address for one in (await stored(env)).values() if one.is_ready] == [
+            standby.instance.address
+        ]
+
+    await until(is_replaced)
