@@ -6,12 +6,9 @@ them too.
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Mapping
 from typing import Any, NoReturn
-
-log = logging.getLogger("kvstore.client")
 
 _CLIENT_METHODS = {
     "set": "client.put(key, value)",
@@ -90,4 +87,6 @@ class WarnsIfUnused:
     def __del__(self) -> None:
         # An object that lives until the exit may have been created for forked workers to start.
         if self._unused_warning and not sys.is_finalizing():
-            log.warning("%s", self._unused_warning)
+            import logging  # Most kvctl commands start without this module.
+
+            logging.getLogger("kvstore.client").warning("%s", self._unused_warning)
