@@ -10,8 +10,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
-from kvstore.shared.instance import Instance, State, decode, drained_key
+from kvstore.shared.instance import Instance, State, decode, drained_key, example_for
 from kvstore.shared.shares import TrafficSplit, decode_share, sharing_service
+
+
+def with_example(key: bytes, reason: str) -> str:
+    """Adds a valid example to the reason why an instance's value is invalid, which names only the first problem."""
+    if sharing_service(key) is not None:
+        return reason
+    valid_key, value = example_for(key)
+    other_key = "" if valid_key.encode() == key else f"a key such as {valid_key} and "
+    return f"{reason}; expected {other_key}a value such as '{value}'"
 
 
 @dataclass(frozen=True, slots=True)

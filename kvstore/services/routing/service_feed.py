@@ -20,7 +20,7 @@ from kvstore.services.prefix_follower import PrefixFollower
 from kvstore.services.routing.hints import receive_hints
 from kvstore.services.routing.view import View
 from kvstore.shared.instance import ROOT, Instance, service_from_key
-from kvstore.shared.instance_table import Item
+from kvstore.shared.instance_table import Item, with_example
 from kvstore.shared.shares import TrafficSplit
 
 Update = Callable[[Sequence[Instance]], None]
@@ -192,7 +192,9 @@ class ServiceFeed:
             self._log_change(before, serving_instances)  # after the update, which must not wait for the log
         for key, reason in self._view.invalid.items():
             if self._logged_invalid_keys.get(key) != reason:
-                log.warning("%s is not routed to: %s", key.decode(errors="replace"), reason)
+                log.warning(
+                    "%s is not routed to: %s", key.decode(errors="replace"), with_example(key, reason)
+                )
         self._logged_invalid_keys = dict(self._view.invalid)
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()

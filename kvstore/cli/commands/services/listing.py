@@ -16,10 +16,8 @@ from kvstore.cli.options import Command, Settings
 from kvstore.cli.run import with_client
 from kvstore.client.errors import PermissionDenied
 from kvstore.services.readiness.stored import follow_with_routes, load, load_routes
-from kvstore.shared.instance import example_for
-from kvstore.shared.instance_table import InstanceTable
+from kvstore.shared.instance_table import InstanceTable, with_example
 from kvstore.shared.routes import RouteTable
-from kvstore.shared.shares import sharing_service
 
 
 @click.command(
@@ -54,17 +52,7 @@ def show(settings: Settings, root: bytes, tag: str = "") -> None:
     else:
         print_table(table_of(instances, tag, routes, on_terminal=sys.stdout.isatty()))
     for key, reason in instances.invalid.items():
-        click.echo(_unreadable(key, reason), err=True)
-
-
-def _unreadable(key: bytes, reason: str) -> str:
-    """Returns the message for an invalid value. The reason names only the first problem, so an example follows it."""
-    problem = f"{key.decode(errors='replace')} cannot be read: {reason}"
-    if sharing_service(key) is not None:
-        return problem
-    valid_key, value = example_for(key)
-    other_key = "" if valid_key.encode() == key else f"a key such as {valid_key} and "
-    return f"{problem}; expected {other_key}a value such as '{value}'"
+        click.echo(f"{key.decode(errors='replace')} cannot be read: {with_example(key, reason)}", err=True)
 
 
 @click.command(

@@ -26,7 +26,7 @@ from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
 from kvstore.services.certificates.records import Records
 from kvstore.shared.context_file import UP_FILE, location
 from kvstore.shared.instance import ROOT, prefix
-from kvstore.shared.instance_table import InstanceTable, Item
+from kvstore.shared.instance_table import InstanceTable, Item, with_example
 from kvstore.shared.routes import ROUTES_ROOT, read_table
 from kvstore.up import layout, status
 from kvstore.up.files import HostFiles
@@ -183,7 +183,8 @@ async def _read_store(client: aio.Client, facts: Facts) -> None:
                 invalid[kv.key] = str(error)
     elif claims:
         facts.warnings.append(f"certificates are not checked without read permission on {CERTIFICATES_ROOT}")
-    for key, reason in (invalid | instances.invalid).items():
+    invalid |= {key: with_example(key, reason) for key, reason in instances.invalid.items()}
+    for key, reason in invalid.items():
         facts.warnings.append(
             f"the key {key.decode(errors='replace')} is ignored ({reason}); correct or delete it"
         )
