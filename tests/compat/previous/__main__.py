@@ -5,6 +5,7 @@ make verify-previous AREAS="watch client"              two areas
 make verify-previous RELEASE=040c5237 PARTS=histories  one comparison, against 0.3.0
 """
 
+import os
 import subprocess
 import sys
 import tempfile
@@ -64,6 +65,7 @@ def main():
     steps = [(part, area) for part in options.parts for area in options.areas if area in PARTS[part].AREAS]
     if not steps:
         parser.error("none of the selected parts covers a selected area")
+    os.environ.pop("PYTHONPATH", None)  # Both builds would otherwise import the same tree.
     sys.stdout.reconfigure(line_buffering=True)
     directory = Path(tempfile.mkdtemp())  # tools/with-tmpdir keeps it only after a failure
     directory.chmod(0o755)  # some tests run the programs as another user
