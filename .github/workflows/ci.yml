@@ -24,4 +24,9 @@ jobs:
         with:
           fetch-depth: 0 # earlier releases are installed from the history
       - run: git config --global --add safe.directory "$PWD"
+      - uses: mamba-org/setup-micromamba@v2 # for `make conda-programs`
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
       - run: bash .ci/run ${{ matrix.job }}

@@ -39,6 +39,11 @@ jobs:
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # earlier releases are installed from the history
+      - uses: mamba-org/setup-micromamba@v2 # for `make conda-programs`
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
       - run: tools/install-packages test
       - uses: actions/download-artifact@v7
         with:

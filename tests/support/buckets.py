@@ -44,7 +44,7 @@ def running_bucket_server(folder):
     command = [
         *(program, "server", "-s3", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", f"-dir={folder}"),
         *(f"-{name}={port}" for name, port in ports.items()),
-        *(f"-s3.config={folder}/s3.json", "-s3.port.iceberg=0", "-s3.port.lance=0"),
+        *(f"-s3.config={folder}/s3.json", "-s3.port.iceberg=0"),
         *("-master.volumeSizeLimitMB=64", "-volume.max=10", f"-filer.localSocket={folder}/filer"),
     ]
     server = Process("buckets", f"127.0.0.1:{ports['s3.port']}", command, folder / "log")

@@ -17,7 +17,7 @@ import venv
 from pathlib import Path
 
 from tests.system.installed import copy_tracked
-from tools.launcher.programs import BIN, PIP_PROGRAMS
+from tools.launcher.programs import BIN, VENV_PROGRAMS
 
 IS_COMPILED_WHEEL = """
 import sys, kvstore.version as version
@@ -35,7 +35,7 @@ def install(wheel, directory):
     # source stays out of sys.path.
     (site_packages,) = directory.glob("lib/python*/site-packages")
     (site_packages / "borrowed.pth").write_text(sysconfig.get_path("purelib"))
-    for name in PIP_PROGRAMS:
+    for name in VENV_PROGRAMS:
         if not python.with_name(name).exists():
             python.with_name(name).symlink_to(BIN / name)
     return python

@@ -13,7 +13,7 @@ import yaml
 
 from tests.support import pages, skips
 from tests.support.programs import run_kvctl
-from tools.launcher.programs import PIP_PROGRAMS, MissingRequirement, debian_packages
+from tools.launcher.programs import VENV_PROGRAMS, MissingRequirement, debian_packages
 
 ROOT = Path(__file__).parents[2]
 NEEDS_NSPAWN = """
@@ -69,7 +69,7 @@ def test_the_ci_jobs_share_only_the_environment_and_together_run_everything(tmp_
 
     source, wheel = map(targets, matrix_of("ci")["job"])
     assert "test-wheel" in wheel
-    assert source & wheel == {"venv"}
+    assert source & wheel == {"venv", "conda-programs"}
     assert source | wheel == targets()
 
 
@@ -78,7 +78,7 @@ def test_every_required_program_has_a_package():
     required = {
         name for path in sources for name in re.findall(r'require_program\("(.+?)"', path.read_text())
     }
-    assert required - {*debian_packages(), *PIP_PROGRAMS} == {"micromamba"}  # Debian does not have it
+    assert required - {*debian_packages(), *VENV_PROGRAMS} == {"micromamba"}  # Debian does not have it
 
 
 @pytest.mark.parametrize(
@@ -98,6 +98,18 @@ def test_a_release_rebuilds_a_compiled_wheel_if_one_of_its_files_was_edited(chan
     variables = ["VERSION=1", f"UV={tmp_path}", f"LIGHT={tmp_path}/.light", f"COMPILED={tmp_path}"]
     command = ["make", "-f", ROOT / "Makefile", "--dry-run", f"--what-if={changed}", "compiled", *variables]
     assert ("uv build" in subprocess.check_output(command, cwd=tmp_path, text=True)) == is_rebuilt
+
+
+@pytest.mark.parametrize(
+    ("target", "requirement", "uses_conda"),
+    [("demo", ".", False), ("test", ".[dev]", False), ("verify-routing", ".[dev]", True)],
+)
+def test_a_target_installs_only_what_it_needs_in_a_fresh_clone(target, requirement, uses_conda, tmp_path):
+    (tmp_path / "pyproject.toml").touch()
+    command = ["make", "-f", ROOT / "Makefile", "--dry-run", target]
+    commands = subprocess.check_output(command, cwd=tmp_path, text=True)
+    assert re.findall(r"--editable '(.*?)'", commands) == [requirement]
+    assert ("micromamba" in commands) == uses_conda
 
 
 def test_verify_targets_require_all_programs():

@@ -7,7 +7,7 @@ import venv
 from dataclasses import dataclass
 from pathlib import Path
 
-from tools.launcher.programs import BIN, PIP_PROGRAMS
+from tools.launcher.programs import BIN, VENV_PROGRAMS
 
 ROOT = Path(__file__).parents[3]
 PACKAGES = ("kvstore", "raft")
@@ -47,6 +47,6 @@ def install(commit, directory):
         call = f"if __name__ == '__main__': raise SystemExit({function}())"
         (build.bin / name).write_text(f"#!{build.bin}/python\nfrom {module} import {function}\n{call}\n")
         (build.bin / name).chmod(0o755)
-    for name in {*PIP_PROGRAMS} - {*scripts}:
+    for name in {*VENV_PROGRAMS} - {*scripts}:
         (build.bin / name).symlink_to(BIN / name)
     return build
