@@ -91,7 +91,7 @@ def run(page, folder, *, replaced=None, varying=(), more="", only="", endpoints=
     ]
     _require_programs(runnable_blocks, folder)
     with _session(folder, ports, varying, ",".join(endpoints), variables or {}) as session:
-        if not endpoints and not starts_kvstore(page):
+        if not endpoints and not _starts_kvstore(runnable_blocks):
             session.run(Block("sh", "", "kvstore --data-dir store.etcd &\nkvctl get started\n", None))
         to_page_ports = {actual: on_page for on_page, actual in ports.items()}
         return [_replace_ports(session.run(block), to_page_ports) for block in runnable_blocks]
@@ -106,19 +106,24 @@ def run_readme(folder, variables=None):
     replaced = {
         INSTALL: "",
         "--rev 1 &": "--rev 1 >events.txt &",
-        "kill %1": "until grep -q hello-from-python events.txt; do sleep 0.1; done; kill %1",
+        "kill %1": "until grep -q hello-from-python events.txt; do sleep 0.1; done\n"
+        "kvctl get --prefix /kvstore/routes/web/ >claims.txt; kill %1",
     }
-    _, keys, python, routed, _ = run("README.md", folder, replaced=replaced, variables=variables)
+    _, keys, python, routed, *_ = run("README.md", folder, replaced=replaced, variables=variables)
     assert keys.splitlines() == ["OK", "greeting", "hello", "OK"], keys
     assert python.splitlines() == ["b'hello-from-python'"], python
     assert routed.splitlines() == ["hello-from-web"], routed
+    assert (folder / "claims.txt").read_text() == "", "the quick start did not release its route"
     events, values = (folder / "events.txt").read_text(), ("hello", "goodbye", "hello-from-python")
     assert events == "".join(f"PUT\ngreeting\n{value}\n" for value in values), events
 
 
 def starts_kvstore(page):
     """Returns whether the page's own commands start a member."""
-    runnable_blocks = filter(lambda block: block.is_runnable, blocks((ROOT / page).read_text()))
+    return _starts_kvstore(block for block in blocks((ROOT / page).read_text()) if block.is_runnable)
+
+
+def _starts_kvstore(runnable_blocks):
     return any(re.search(r"^\s*kvstore\b", block.text, re.MULTILINE) for block in runnable_blocks)
 
 
@@ -140,7 +145,6 @@ class _Session:
         self._shell = shell
         self._varying = varying
         self._failed, self._log = folder / "failed.txt", folder / "log.txt"
-        self._deadline = time.monotonic() + TIMEOUT_S
         self._buffer = b""
 
     def run(self, block):
@@ -178,8 +182,9 @@ class _Session:
         return output
 
     def _read_output(self):
+        deadline = time.monotonic() + TIMEOUT_S
         while (end := self._buffer.find(f"{_END_OF_BLOCK}\n".encode())) < 0:
-            left_s = self._deadline - time.monotonic()
+            left_s = deadline - time.monotonic()
             ready, _, _ = select.select([self._shell.stdout], [], [], max(left_s, 0.0))
             data = os.read(self._shell.stdout.fileno(), 1 << 16) if ready else b""
             assert data, (
@@ -194,17 +199,10 @@ class _Session:
         return self._log.read_text()[-4000:] if self._log.exists() else ""
 
 
-@contextlib.contextmanager
 def _session(folder, ports, varying, endpoints, variables):
     """Starts a shell in folder. Environment variables give kvstore and kvctl the ports of this run as defaults."""
-    environment = clean_environment()
-    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise every kvctl would compile its modules again
     client, peer = f"http://127.0.0.1:{ports['2379']}", f"http://127.0.0.1:{ports['2380']}"
-    environment |= {
-        "PATH": f"{folder}:{BIN}:{os.environ['PATH']}:/usr/sbin",
-        "HOME": str(folder),
-        "GRPC_VERBOSITY": "NONE",  # otherwise grpcio reports every retry on stderr
-        "XDG_DATA_HOME": str(folder),
+    defaults = {
         "KVCTL_CONFIG": f"{folder}/.config/kvctl/config.yaml",
         "KVCTL_ENDPOINTS": endpoints or client.removeprefix("http://"),
         "ETCD_LISTEN_CLIENT_URLS": client,
@@ -212,10 +210,24 @@ def _session(folder, ports, varying, endpoints, variables):
         "ETCD_LISTEN_PEER_URLS": peer,
         "ETCD_INITIAL_ADVERTISE_PEER_URLS": peer,
         "ETCD_INITIAL_CLUSTER": f"default={peer}",
+    }
+    return running_shell(folder, defaults | variables, varying=varying)
+
+
+@contextlib.contextmanager
+def running_shell(folder, variables, *, varying=(), enter=()):
+    """Starts a shell whose home is folder, and yields its session. `enter` is a command that runs the shell."""
+    environment = clean_environment()
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise every kvctl would compile its modules again
+    environment |= {
+        "PATH": f"{folder}:{BIN}:{os.environ['PATH']}:/usr/sbin",
+        "HOME": str(folder),
+        "GRPC_VERBOSITY": "NONE",  # otherwise grpcio reports every retry on stderr
+        "XDG_DATA_HOME": str(folder),
         **variables,
     }
     shell = subprocess.Popen(
-        ["bash"],
+        [*enter, "bash"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

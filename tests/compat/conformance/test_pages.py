@@ -15,10 +15,8 @@ from tests.support.programs import run_kvctl
 from tools.code_blocks import blocks
 from tools.launcher.certificates import Authority
 from tools.launcher.cluster import running_cluster
-from tools.launcher.programs import program_path
 
 PAGES_WITH_PROXIES = (
-    "deploy",
     "routes",
     "route-builtin",
     "route-dns",
@@ -28,8 +26,7 @@ PAGES_WITH_PROXIES = (
 )
 PAGES_WITH_PROXIES += ("route-nginx", "route-traefik", "superseded")
 TESTED_ELSEWHERE = {
-    **dict.fromkeys(("from-etcd", "to-etcd"), "needs etcd's programs: test_moving_from_etcd_and_back"),
-    "python": "test_every_python_example_runs",
+    **dict.fromkeys(("cluster", "deploy", "from-etcd", "python", "to-etcd"), "test_paths.py"),
     "python-reference": "test_every_python_example_runs",
     **dict.fromkeys(
         ("python-celery", "python-django", "python-fastapi"),
@@ -73,7 +70,8 @@ def test_readme(tmp_path):
 
 
 def test_kvctl_tutorial(tmp_path):
-    """The page is named by its path, because the command reference has the same file name."""
+    """The page is named by its path, because the command reference has the same file name. Unlike test_paths.py,
+    this test needs no root."""
     run("docs/tutorials/kvctl.md", tmp_path)
 
 
@@ -107,31 +105,6 @@ def test_commands_work_with_tls_and_users(page, tmp_path):
         )
 
 
-ETCDCTL = """\
-#!/bin/sh
-# Use this test's endpoint unless the command names one.
-case "$*" in *--endpoints*) exec {program} "$@" ;; *) exec {program} --endpoints "$KVCTL_ENDPOINTS" "$@" ;; esac
-"""
-
-
-ETCD = """\
-#!/bin/sh
-# etcd rejects a flag if the corresponding environment variable is also set.
-case "$*" in *--listen*) exec env -i {program} "$@" ;; *) exec {program} "$@" ;; esac
-"""
-
-
-@pytest.mark.slow
-def test_moving_from_etcd_and_back(tmp_path):
-    (tmp_path / "etcdutl").symlink_to(program_path("etcdutl"))
-    for name, script in (("etcdctl", ETCDCTL), ("etcd", ETCD)):
-        (tmp_path / name).write_text(script.format(program=program_path(name)))
-        (tmp_path / name).chmod(0o755)
-    way_back = (ROOT / "docs/how-to/to-etcd.md").read_text()
-    *_, last_output = run("docs/how-to/from-etcd.md", tmp_path, more=way_back)
-    assert last_output.endswith("greeting\nhello\n")
-
-
 def test_every_command_on_a_page_is_in_a_block_that_is_run():
     for path in [ROOT / "README.md", *MANUAL_PAGES]:
         unfenced_commands = re.findall(
@@ -143,10 +116,9 @@ def test_every_command_on_a_page_is_in_a_block_that_is_run():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["python.md", "python-reference.md"])
-def test_every_python_example_runs(page):
+def test_every_python_example_runs():
     with running_member() as member:
-        assert python_examples.run(ROOT / path_of(page.removesuffix(".md")), member.endpoint) > 10
+        assert python_examples.run(ROOT / path_of("python-reference"), member.endpoint) > 10
 
 
 def test_replacements_for_other_clients_calls_exist():

@@ -18,12 +18,11 @@ BIN = Path(sys.executable).parent
 @pytest.mark.parametrize(
     ("page", "programs"),
     [
-        ("deploy", ["curl"]),
         ("routes", ["curl"]),
         ("route-builtin", ["curl", "openssl"]),
         ("route-envoy", [str(BIN / "envoy")]),
         ("route-grpc", []),
-        ("route-traefik", [str(BIN / "traefik")]),
+        ("route-traefik", ["traefik"]),
     ],
 )
 def test_commands_print_what_the_page_shows(page, programs, tmp_path):
@@ -138,7 +137,7 @@ def test_single_service_routers(proxy, tmp_path):
 
 @pytest.mark.deep
 def test_a_traefik_rule_works_alongside_routes(tmp_path):
-    require_program(str(BIN / "traefik"))
+    require_program("traefik")
     run(path_of("route-traefik"), tmp_path, more=superseded_section("Announcing with a Traefik rule"))
 
 
