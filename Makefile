@@ -69,12 +69,13 @@ LIGHT := $(if $(wildcard $(STAMP)),$(STAMP),.venv/.light)
 RUNTIME := $(or $(wildcard $(LIGHT)),.venv/.runtime)
 
 .venv/.runtime: pyproject.toml
-	$(call installed,,kvstore and its dependencies (about 150 MB; under a minute))
+	$(call installed,,kvstore and its dependencies (about 120 MB; a minute))
 
 # Debian has neither program, and their makers do not publish them on PyPI. The links are relative, so that they also
 # work in a copy of .venv.
 TRAEFIK := 3.7.1
-SEAWEEDFS := 4.18
+# SeaweedFS 4.18 accepts one write after its start, and then stalls for up to 20 s while it is "warming up".
+SEAWEEDFS := 4.09
 CONDA := .venv/conda-forge/.traefik-$(TRAEFIK)-seaweedfs-$(SEAWEEDFS)
 
 conda-programs: $(CONDA) ## add Traefik and SeaweedFS from conda-forge to .venv (500 MB); needs micromamba

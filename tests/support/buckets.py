@@ -46,6 +46,7 @@ def running_bucket_server(folder):
         *(f"-{name}={port}" for name, port in ports.items()),
         *(f"-s3.config={folder}/s3.json", "-s3.port.iceberg=0"),
         *("-master.volumeSizeLimitMB=64", "-volume.max=10", f"-filer.localSocket={folder}/filer"),
+        "-master.peers=none",  # otherwise the server waits for an election
     ]
     server = Process("buckets", f"127.0.0.1:{ports['s3.port']}", command, folder / "log")
 
