@@ -28,7 +28,7 @@ def test_use_it_like_etcd(reader, tmp_path):
 
 
 def test_use_it_from_python(reader):
-    """tests/system/python/test_paths.py ends this path with the other frameworks."""
+    """tests/system/python/test_frameworks.py ends this path with the other frameworks."""
     require_program("django-admin")
     require_program("gunicorn")
     reader.follow_python_path("django")

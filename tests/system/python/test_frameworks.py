@@ -20,6 +20,7 @@ from kvstore.discovery import Instances, NobodyReady
 from kvstore.shared.instance import prefix
 from tests.compat.released import manuals
 from tests.support.http import fetch
+from tests.support.paths import new_reader
 from tools.code_blocks import blocks
 from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import free_ports
@@ -472,3 +473,20 @@ def test_recycled_workers_outlast_an_outage_a_leader_kill_and_a_typo(deployment,
         print(f"{guide}: {len(responses)} requests, {len(workers()[guide])} workers, {len(starts)} runs")
         assert [each for each in responses if "error" in each] == []
         assert all(earlier // PERIOD_S < later // PERIOD_S for earlier, later in itertools.pairwise(starts))
+
+
+def test_the_path_of_the_index_with_fastapi(frameworks, tmp_path):
+    (tmp_path / "uvicorn").symlink_to(frameworks.programs / "uvicorn")
+    with new_reader(tmp_path) as reader:
+        reader.follow_python_path("fastapi")
+        reader.type("until curl -s localhost:8000 | grep '\"hi\"'; do sleep 0.1; done")
+
+
+def test_the_path_of_the_index_with_celery(frameworks, tmp_path):
+    (tmp_path / "celery").symlink_to(frameworks.programs / "celery")
+    (tmp_path / "celeryconfig.py").write_text(CELERY_CONFIG)
+    python = frameworks.programs / "python"
+    with new_reader(tmp_path) as reader:
+        reader.type(f"{python} -c '{CREATE_CELERY_TABLES}'")
+        reader.follow_python_path("celery")
+        assert "'hi'" in reader.type(f"{python} -c 'import tasks; print(tasks.greet.delay().get(60))'")
