@@ -37,6 +37,7 @@ from kvstore.services.readiness.stopping import stop_command
 from kvstore.services.readiness.terminal import Terminal
 from kvstore.shared.instance import LOOPBACK, Instance, State, at_host, split_address
 from kvstore.shared.system.listening_sockets import occupant
+from kvstore.shared.system.process_group import supervisor_arguments
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -47,6 +48,9 @@ DRAIN_S = 0.05
 """The default drain time in seconds, which lets proxies notice the withdrawal."""
 ROUTED_DRAIN_S = 1.0
 """The default drain time in seconds of a routed command. Many web servers drop their requests on SIGTERM."""
+PREDECESSOR_WAIT_S = 2 * ROUTED_DRAIN_S
+"""The longest wait in seconds for another announcer's command to release the address. A restart script may start the
+new announcer while the old one still drains."""
 
 log = logging.getLogger(__name__)
 # The client must have wait_for_endpoints=False, because the announcer logs and retries connection failures itself.
@@ -187,7 +191,9 @@ class Announcer:
         with contextlib.closing(_make_probe(plan, self._host, self._children, manager)) as probe:
             child = None
             if plan.command:
-                self._warn_if_address_is_in_use()
+                await self._check_address()
+                if self._shutdown.reason.done():
+                    return 0
                 # Start the command first, so that it boots while the client is imported and connects.
                 environment = {**manager.command_environment(), **probe.environment}
                 child = self._children.start(plan.command, env=environment, stdin=stdin)
@@ -203,10 +209,15 @@ class Announcer:
                 if watchdog_task is not None:
                     watchdog_task.cancel()
 
-    def _warn_if_address_is_in_use(self) -> None:
-        """Only warns, because a front server such as nginx may own the port on purpose."""
+    async def _check_address(self) -> None:
+        """Warns if the address is in use. That is no error, because a front server such as nginx may own the port."""
         address = at_host(self._plan.instance, self._host).address
-        if process := occupant(address):
+        process, deadline = occupant(address), time.monotonic() + PREDECESSOR_WAIT_S
+        if process and process.pid and b"announce" in supervisor_arguments(process.pid):
+            while process and time.monotonic() < deadline and not self._shutdown.reason.done():
+                await asyncio.sleep(DRAIN_S)
+                process = occupant(address)
+        if process:
             log.warning(
                 "%s is already in use by %s, which will get this instance's requests; unless that is intended, "
                 "stop that process or use another port",

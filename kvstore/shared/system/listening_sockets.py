@@ -10,11 +10,22 @@ import socket
 import struct
 from collections.abc import Collection
 from pathlib import Path
+from typing import NamedTuple
 
 from kvstore.shared.instance import LOOPBACK, split_address
 
 _LISTEN = "0A"  # the state TCP_LISTEN in /proc/net/tcp
 _LOCAL_ADDRESS_COLUMN, _STATE_COLUMN, _INODE_COLUMN = 1, 3, 9
+
+
+class Occupant(NamedTuple):
+    """The process that listens on an address. The defaults stand for a process that this user cannot see."""
+
+    pid: int = 0
+    program: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.program} (pid {self.pid})" if self.pid else "another process"
 
 
 def listening_inodes(port: int, host: str = "") -> set[int]:
@@ -42,8 +53,8 @@ def socket_descriptors(pid: int, inodes: Collection[int]) -> dict[int, int]:
     return descriptors
 
 
-def occupant(address: str) -> str:
-    """Describes the local process that listens on HOST:PORT, or returns "" if there is none. No connection is made."""
+def occupant(address: str) -> Occupant | None:
+    """Returns the local process that listens on HOST:PORT, or None if there is none. No connection is made."""
     host, port = split_address(address)
     host = LOOPBACK if host == "localhost" else host
     try:
@@ -58,18 +69,18 @@ def occupant(address: str) -> str:
         return _owner(listening_inodes(port, host))
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            return _owner(listening_inodes(port, host)) or "another process"
-    return ""
+            return _owner(listening_inodes(port, host)) or Occupant()
+    return None
 
 
-def _owner(inodes: set[int]) -> str:
+def _owner(inodes: set[int]) -> Occupant | None:
     if not inodes:
-        return ""
+        return None
     for pid in sorted(map(int, filter(str.isdigit, os.listdir("/proc")))):
         if socket_descriptors(pid, inodes):
             with contextlib.suppress(OSError):
-                return f"{Path(f'/proc/{pid}/comm').read_text(errors='replace').strip()} (pid {pid})"
-    return "another process"
+                return Occupant(pid, Path(f"/proc/{pid}/comm").read_text(errors="replace").strip())
+    return Occupant()
 
 
 def _decode(address: str) -> str:

@@ -12,6 +12,7 @@ import contextlib
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +20,8 @@ from kvstore.shared.system.listening_sockets import listening_inodes, socket_des
 
 POLL_S = 0.1
 """The seconds between searches for processes. An orphan has this long to react to a signal from its parent."""
+FILTER_S = 2.0
+"""The seconds that an orphan gets to finish reading a pipe. A log filter then exits without a signal."""
 # The positions of fields in /proc/PID/stat, counted from the one after the program's name (proc_pid_stat(5)).
 _STATE, _PARENT, _CAUGHT_SIGNALS = 0, 1, 31
 
@@ -36,6 +39,28 @@ def _topmost(pid: int, members: dict[int, _Member]) -> int:
     while members[pid].parent in members:
         pid = members[pid].parent
     return pid
+
+
+def _is_filter(pid: int) -> bool:
+    """Returns whether a process reads a pipe that it has not inherited from this process."""
+    try:
+        source = os.readlink(f"/proc/{pid}/fd/0")
+        return source.startswith("pipe:") and source != os.readlink("/proc/self/fd/0")
+    except OSError:
+        return False
+
+
+def _stat_fields(pid: int) -> list[bytes]:
+    return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+
+
+def supervisor_arguments(pid: int) -> list[bytes]:
+    """Returns the command line of the process that has started the group of `pid`, or [] if it is unknown."""
+    try:
+        parent = int(_stat_fields(os.getpgid(pid))[_PARENT])
+        return Path(f"/proc/{parent}/cmdline").read_bytes().split(b"\0")
+    except (OSError, IndexError):
+        return []
 
 
 class ProcessGroup:
@@ -67,8 +92,14 @@ class ProcessGroup:
         """Waits until the group of the exited command is empty. Each orphan gets `stop_signal` if it has a handler for
         that signal, and SIGTERM otherwise."""
         seen: set[int] = set()
+        filters_due_at = time.monotonic() + FILTER_S
         while members := self._members():
-            orphans = {_topmost(pid, members) for pid in members.keys() & self._servers or members} - seen
+            servers = members.keys() & self._servers
+            orphans = {_topmost(pid, members) for pid in servers or members} - seen
+            if servers:
+                filters_due_at = time.monotonic() + FILTER_S
+            elif time.monotonic() < filters_due_at:
+                orphans = {pid for pid in orphans if not _is_filter(pid)}
             seen |= orphans
             await asyncio.sleep(POLL_S)
             for pid in orphans:
@@ -92,7 +123,7 @@ class ProcessGroup:
         for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
             with contextlib.suppress(OSError):
                 if os.getpgid(pid) == self._id:
-                    fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+                    fields = _stat_fields(pid)
                     if fields and fields[_STATE] != b"Z":
                         members[pid] = _Member(int(fields[_PARENT]), int(fields[_CAUGHT_SIGNALS]))
         return members

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from kvstore.services.readiness.condition import Condition, condition_of
 from kvstore.shared.instance import Instance, id_from_key
 from kvstore.shared.instance_table import InstanceTable
 from kvstore.shared.routes import InvalidRoute, RouteTable, parse_route
@@ -101,7 +102,9 @@ def records(
             "zone": instance.zone,
             "tags": list(instance.tags),
             "name": instance.name,
-            "reason": "" if instance.is_serving else instance.answer,
+            "reason": ""
+            if instance.is_serving and condition_of(instance) is Condition.HEALTHY
+            else instance.answer,
             "share": round(100 * traffic_fraction.get(key, 0), 2),
             **_route_fields(instance, routes),
         }

@@ -16,6 +16,7 @@ from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import DURATION, Command, Settings, flag
 from kvstore.cli.run import with_client
 from kvstore.services.readiness.checks.stability import Stability
+from kvstore.services.readiness.condition import STORED_ANSWERS, Condition
 from kvstore.services.readiness.waiting import Waiter
 from kvstore.shared.instance_table import InstanceTable
 
@@ -97,11 +98,15 @@ def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, t
     if is_ready:
         return
     for record in latest_records:
-        if record["state"] != "ready":
+        if not _counts(record):
             click.echo(line_of(record), err=True)
     outcome = f"have stayed ready for {stable:g} s ({last_count} ready now)" if stable else "are ready"
     raise CommandFailed(f"after {timeout:g} s only {stability.stable_count} of {ready} {subject} {outcome}")
 
 
 def _ready_count(instance_records: Iterable[dict[str, Any]]) -> int:
-    return sum(record["state"] == "ready" for record in instance_records)
+    return sum(map(_counts, instance_records))
+
+
+def _counts(record: dict[str, Any]) -> bool:
+    return bool(record["state"] == "ready" and record["reason"] != STORED_ANSWERS[Condition.SLOW])

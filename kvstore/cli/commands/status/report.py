@@ -20,6 +20,7 @@ from typing import Any
 from kvstore.cli.commands.services.certificates import error_lines, https_hosts, is_in_use
 from kvstore.services.certificates.records import Records
 from kvstore.services.certificates.status import status_of
+from kvstore.services.readiness.condition import Condition, condition_of
 from kvstore.services.readiness.docker.containers import NO_ADDRESS
 from kvstore.services.routing.candidates import route_candidates
 from kvstore.services.routing.shift_warnings import split_deviation
@@ -252,6 +253,9 @@ def _add_instances(entry: Entry, instances: list[Instance], program: str) -> boo
     for instance in instances:
         if reason := _why_idle(instance, program):
             _add_reason(entry, instance, reason, is_needed=not serving)
+        elif (condition := condition_of(instance)) is not Condition.HEALTHY:
+            reason = f"{instance.answer}; it stays in service, because no other instance can replace it"
+            _add_reason(entry, instance, reason, is_needed=condition is Condition.SLOW)
     return bool(serving)
 
 

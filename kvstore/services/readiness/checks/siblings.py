@@ -24,24 +24,22 @@ if TYPE_CHECKING:
     from kvstore.client import View
 
 OUTAGE_S = 5.0
-"""The seconds without contact with the store after which no sibling is relied on. An election takes less time."""
+"""The seconds without contact with the store that count as an outage. An election takes less time."""
 RECHECK_S = 1.0
 """The longest wait in seconds for a change in the store, and the pause before a failed watch is retried."""
 
 
 def has_replacement(instance: Instance, condition: Condition, stored: InstanceTable) -> bool:
-    """Returns whether each of the instance's routes has a usable instance that is better than `condition`."""
-    better = [
-        other
+    """Returns whether a usable instance that is better than `condition` shares requests with the instance."""
+    return any(
+        other.is_ready and other.weight and condition_of(other) > condition
         for _, other in stored
-        if other.is_ready
-        and other.weight
-        and condition_of(other) > condition
-        and not _is_same(other, instance)
-    ]
-    return bool(better) and all(
-        any(other.serves_all_routes or route in other.routes for other in better) for route in instance.routes
+        if _shares_requests(other, instance) and not _is_same(other, instance)
     )
+
+
+def _shares_requests(other: Instance, instance: Instance) -> bool:
+    return not instance.routes or other.serves_all_routes or not set(other.routes).isdisjoint(instance.routes)
 
 
 def _is_same(stored: Instance, instance: Instance) -> bool:
@@ -93,8 +91,10 @@ class Siblings:
         now = time.monotonic()
         is_in_contact = self._view.status.state == "running"
         self._contact_lost_at = math.inf if is_in_contact else min(self._contact_lost_at, now)
-        is_current = now - self._contact_lost_at < OUTAGE_S
-        return is_current and has_replacement(self._instance(), condition, self._stored)
+        instance = self._instance()
+        # During an outage, only containers can still join or leave a proxy (local_proxy.py).
+        may_be_outdated = bool(instance.name) and now - self._contact_lost_at >= OUTAGE_S
+        return not may_be_outdated and has_replacement(instance, condition, self._stored)
 
     def _is_published(self, condition: Condition) -> bool:
         instance = self._instance()

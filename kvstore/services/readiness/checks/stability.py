@@ -12,7 +12,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from kvstore.shared.instance import drained_key
+from kvstore.services.readiness.condition import Condition, condition_of
+from kvstore.shared.instance import Instance, drained_key
 from kvstore.shared.instance_table import InstanceTable, Item
 
 GRACE_S = 1.0
@@ -68,9 +69,13 @@ class Stability:
         self._observed_until, self._last_contact = sent_at, now
         self._round_trip_s = min(self._round_trip_s, now - sent_at)
 
+    def _counts(self, instance: Instance) -> bool:
+        is_responsive = instance.is_ready and condition_of(instance) is not Condition.SLOW
+        return is_responsive and (not self._tag or self._tag in instance.tags)
+
     def _observe(self, key: bytes, now: float) -> None:
         instance = self.instances.get(key)
-        if instance is None or not instance.is_ready or (self._tag and self._tag not in instance.tags):
+        if instance is None or not self._counts(instance):
             self._ready.pop(key, None)
             return
         # A restarted instance can replace its predecessor's key without ever being stored as not ready.

@@ -78,7 +78,7 @@ def is_running(pid):
         ("exec SERVER", [], "SIGTERM"),
         ("SERVER; true", [], "SIGTERM"),
         ("sh -c 'SERVER; true'; true", [], "SIGTERM"),
-        ("SERVER | cat", [], "SIGTERM"),
+        ("SERVER | while read line; do sleep 0.5; echo $line; done", [], "SIGTERM"),
         ("trap 'kill $!' TERM; SERVER & wait", [], "SIGTERM"),
         ("(trap '' USR1; exec sleep 60) & SERVER; true", ["--stop-signal=USR1"], "SIGUSR1"),
     ],
@@ -151,11 +151,22 @@ async def test_busy_address_is_announced_with_a_warning(programs):
         await announcer.wait_line(rf"warning: 127.0.0.1:{port} is already in use by .* \(pid {os.getpid()}\)")
 
 
+@pytest.mark.slow
+async def test_restart_need_not_wait_for_the_draining_announcer(programs, command):
+    words = command("exec SERVER", "--route=a.example")
+    old = await start(programs, words)
+    old.signal(signal.SIGTERM)
+    new = await start(programs, words)
+    await old.wait_exit()
+    assert await new.stop(timeout_s=30) == 0
+    assert [line for line in new.lines if "in use" in line] == []
+
+
 def test_only_a_listener_on_the_same_address_is_an_occupant():
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        assert occupant(f"localhost:{port}").endswith(f"(pid {os.getpid()})")
-        assert occupant(f"127.0.0.2:{port}") == ""
+        assert occupant(f"localhost:{port}").pid == os.getpid()
+        assert occupant(f"127.0.0.2:{port}") is None
         with socket.create_connection(server.getsockname()):
             server.accept()[0].close()
-    assert occupant(f"127.0.0.1:{port}") == "", "a connection in TIME_WAIT is no occupant"
+    assert occupant(f"127.0.0.1:{port}") is None, "a connection in TIME_WAIT is no occupant"

@@ -106,6 +106,28 @@ async def test_sibling_with_other_routes_is_no_replacement(service):
         await service.until_ready(a=Condition.RATE_LIMITED, b=Condition.HEALTHY)
 
 
+async def test_one_shared_route_makes_a_replacement(service):
+    await service.add("a", routes=("a.example", "blue.example"))
+    await service.add("b", routes=("a.example", "green.example"))
+    service.statuses["a"] = 429
+    await service.until_ready(b=Condition.HEALTHY)
+
+
+@pytest.mark.slow
+async def test_hung_instance_that_stays_in_service_is_reported(env, service):
+    await service.add("a", routes=("hung.example",))
+    service.statuses["a"] = HUNG
+    await service.until_ready(a=Condition.SLOW)
+    for command, text, status in [
+        ("status", "problem: a: the check timed out", 1),
+        (f"services list {env.service}", "the check timed out", 0),
+        (f"services wait {env.service} --timeout 2s", "the check timed out", 1),
+    ]:
+        program = await env.kvctl("kvctl", *command.split())
+        await program.wait_line(text)
+        assert await program.wait_exit() == status
+
+
 async def test_condition_is_cleared_after_an_update(service):
     pool, plan = await service.add("a")
     service.statuses["a"] = 429
