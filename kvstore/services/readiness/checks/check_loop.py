@@ -103,6 +103,11 @@ class CheckLoop:
             self._siblings.close()
 
     @property
+    def failure(self) -> Failure | None:
+        """The kind of the last check's failure, if it has one."""
+        return None if self._last_answer is None else self._last_answer.failure
+
+    @property
     def _depends_on_siblings(self) -> bool:
         return self._strict.state is not State.READY and self._lenient.state is State.READY
 

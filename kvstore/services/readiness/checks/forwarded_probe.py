@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from kvstore.services.readiness.checks.network_probe import TcpProbe
-from kvstore.services.readiness.checks.probe import Answer, CheckTarget, Forwarding
+from kvstore.services.readiness.checks.probe import Answer, CheckTarget, Failure, Forwarding
 from kvstore.services.readiness.checks.socket_table import ANY_IPV4, is_visible, listening_addresses
 
 FORWARDING_S = 0.1
@@ -37,7 +37,11 @@ class ForwardedTcpProbe(TcpProbe):
     async def _ask(self) -> Answer:
         addresses = self._listening_addresses()
         if addresses == set() or not await self._stays_open(self._wait_s(addresses)):
-            return Answer(False, f"nothing listens behind the published port {self._address}")
+            return Answer(
+                False,
+                f"nothing listens behind the published port {self._address}",
+                failure=Failure.NO_LISTENER,
+            )
         self._reached = addresses or set()
         return Answer(True)
 

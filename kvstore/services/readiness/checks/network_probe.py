@@ -9,10 +9,15 @@ import re
 import socket
 import ssl
 
-from kvstore.services.readiness.checks.probe import Answer, NotReady, Probe
+from kvstore.services.readiness.checks.probe import Answer, Failure, NotReady, Probe
 from kvstore.shared.instance import is_loopback, join_address, split_address
 
 _ERRNO = re.compile(r"\[Errno (\d+)\]")
+_FAILURES = {
+    errno.ECONNREFUSED: Failure.NO_LISTENER,
+    errno.EHOSTUNREACH: Failure.UNREACHABLE,
+    errno.ENETUNREACH: Failure.UNREACHABLE,
+}
 _NOT_TLS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
 _CLIENT_CERTIFICATE_REQUIRED = {"TLSV13_ALERT_CERTIFICATE_REQUIRED", "SSLV3_ALERT_HANDSHAKE_FAILURE"}
 # OpenSSL's X509_V_ERR_… numbers (openssl-verification-options(1) explains them).
@@ -41,7 +46,8 @@ class NetworkProbe(Probe):
             )
         except OSError as error:
             self.was_refused = isinstance(error, ConnectionRefusedError)
-            raise NotReady(self._connection_reason(error)) from None
+            failure = _FAILURES.get(error.errno or _first_errno(str(error)))
+            raise NotReady(self._connection_reason(error), failure) from None
         self._is_connected = True
         return connection
 

@@ -20,6 +20,8 @@ _PASSWORD = re.compile(r"(//[^/?#@:]*:)[^/?#@]*@")
 class Failure(Enum):
     """The kinds of failed check that are treated specially."""
 
+    NO_LISTENER = auto()
+    UNREACHABLE = auto()  # no route to the address
     TIMEOUT = auto()
     SLOW_RESPONSE = auto()  # a timeout after an HTTP server has accepted the connection
     RATE_LIMITED = auto()  # HTTP status 429
@@ -76,6 +78,10 @@ class InvalidCheck(ValueError):
 class NotReady(Exception):
     """Raised by a probe's _ask(). The text becomes the reason in the answer."""
 
+    def __init__(self, reason: str, failure: Failure | None = None) -> None:
+        super().__init__(reason)
+        self.failure = failure
+
 
 class Probe:
     """One kind of check. ask() is called for each check. Subclasses implement _ask(), which returns an answer or raises
@@ -108,7 +114,7 @@ class Probe:
             async with asyncio.timeout(self._timeout_s):
                 return await self._ask()
         except NotReady as error:
-            return Answer(False, str(error))
+            return Answer(False, str(error), failure=error.failure)
         except TimeoutError:
             return Answer(False, self._timeout_reason(), failure=self._timeout_failure())
         except Exception as error:  # the next check may succeed
