@@ -22,6 +22,7 @@ from kvstore.services.readiness.checks.health import CheckPolicy
 from kvstore.services.readiness.checks.probe import (
     AS_ANNOUNCED,
     CheckTarget,
+    Failure,
     InvalidCheck,
     Probe,
     public_text,
@@ -159,6 +160,7 @@ class Announcer:
         self._registration: Registration | None = None
         self._group: asyncio.TaskGroup | None = None
         self._check_task: asyncio.Task[None] | None = None
+        self._check_loop: CheckLoop | None = None
         self._published_instance: Instance | None = None  # the value last passed to the registration
         self._state = State.READY if plan.was_ready else State.STARTING
         self._answer = ""  # the reason for the state
@@ -181,6 +183,11 @@ class Announcer:
         if self._state is not State.READY:
             return self._answer or "its first check has not finished yet"
         return str(self.error) if isinstance(self.error, InstanceTaken) else ""
+
+    @property
+    def failure(self) -> Failure | None:
+        """See CheckLoop.failure."""
+        return self._check_loop.failure if self._check_loop is not None else None
 
     async def run(
         self, on_child: Callable[[Child], None] = lambda child: None, stdin: int | None = None
@@ -342,7 +349,7 @@ class Announcer:
             self._publish(self._state)
         assert self._group is not None and self._client is not None, "the announcer is not announcing"
         published = self._published_instance
-        check_loop = CheckLoop(
+        check_loop = self._check_loop = CheckLoop(
             probe,
             plan.policy,
             Siblings(self._client, lambda: at_host(plan.instance, self._host)),
@@ -357,7 +364,7 @@ class Announcer:
     def _stop_checking(self) -> None:
         if self._check_task is not None:
             self._check_task.cancel()
-            self._check_task = None
+            self._check_task = self._check_loop = None
 
     def _on_state_changed(self, state: State, answer: str = "", flap_damping_s: float = 0.0) -> None:
         """Called when the state or the reason for not being ready changes. See CheckLoop."""

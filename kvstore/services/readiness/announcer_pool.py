@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from kvstore.client.errors import InstanceTaken
 from kvstore.services.readiness import console
 from kvstore.services.readiness.announcer import Announcer, MakeClient, Plan
+from kvstore.services.readiness.checks.probe import Failure
 from kvstore.services.readiness.process import Children, CommandNotStarted
 from kvstore.services.readiness.service_manager import ServiceManager
 from kvstore.services.readiness.shutdown import Shutdown
@@ -90,6 +91,10 @@ class AnnouncerPool:
     def problem(self, key: bytes) -> str:
         """Returns why the instance with this key gets no traffic, or ""."""
         return self._services[key][0].announcer.problem if key in self._services else ""
+
+    def failure(self, key: bytes) -> Failure | None:
+        """Returns how the last check of the instance with this key has failed, if that is known."""
+        return self._services[key][0].announcer.failure if key in self._services else None
 
     def registrations(self) -> list[Registration]:
         registrations = (service.announcer.registration for service, _ in self._services.values())

@@ -1,7 +1,6 @@
 """How a Docker engine's container descriptions and events become announced instances."""
 
 import contextlib
-import tracemalloc
 
 import pytest
 
@@ -78,7 +77,10 @@ def test_labels_are_applied_to_the_instance():
 def test_misspelled_labels_are_reported():
     containers = containers_with(document(**labelled(prot="80", qqqq="")), document("b"))
     misspelled = "label kvstore.prot has no effect; did you mean kvstore.port?"
-    assert containers.unknown_labels() == {"a": [misspelled, "label kvstore.qqqq has no effect"]}
+    assert [record.container.label_warnings for record in containers.running()] == [
+        [misspelled, "label kvstore.qqqq has no effect"],
+        [],
+    ]
 
 
 @pytest.mark.parametrize(
@@ -128,7 +130,7 @@ UNLABELLED_CONTAINER_EVENT = {
 def test_events_of_a_ready_container(events, state, is_inspected):
     containers = containers_with(document(stop_signal="SIGWINCH"))
     *_, to_inspect = [containers.apply_event(engine_event) for engine_event in events]
-    assert to_inspect == ("a" * 64 if is_inspected else "")
+    assert to_inspect == ["a" * 64] * is_inspected
     assert list(states(containers).values()) == ([state] if state else [])
 
 
@@ -145,7 +147,7 @@ def test_stopping_container_stays_withdrawn_until_its_next_start():
 
 def test_inspection_from_before_an_event_is_ignored():
     containers = Containers(Site(HOST))
-    assert containers.apply_event(event("start")) == "a" * 64
+    assert containers.apply_event(event("start")) == ["a" * 64]
     version_at_request = containers.version("a" * 64)
     containers.apply_event(event("die"))
     assert not containers.apply_description("a" * 64, document(), version_at_request)
@@ -174,9 +176,9 @@ def test_container_is_inspected_when_the_network_that_it_shares_changes():
     containers = sharing_vpn_network()
     vpn_disconnect = event("disconnect", kind="network", container="v" * 64)
     for change in (event("die", "v"), event("start", "v"), vpn_disconnect):
-        assert containers.sharing_network(change) == ["a" * 64]
-    assert containers.sharing_network(event("exec_create", "v")) == []
-    assert containers.sharing_network({}) == []
+        assert "a" * 64 in containers.apply_event(change)
+    assert containers.apply_event(event("exec_create", "v")) == []
+    assert containers.apply_event({}) == []
     _, problems = sharing_vpn_network(state={"StartedAt": "2026-01-31T12:00:00.123456789Z"}).desired()
     assert problems == {"a": "the container whose network it uses was restarted: restart this container too"}
 
@@ -194,21 +196,16 @@ def test_older_container_keeps_a_shared_instance_name():
 
 def test_containers_missing_in_a_list_are_removed():
     containers = containers_with(document("a", **labelled(id="a")), document("b", **labelled(id="b")))
-    containers.remove_all_but(["b" * 64])
+    containers.apply_list({"b" * 64: False}, containers.last_version)
     assert [entry.instance.id for entry in containers.desired()[0].values()] == ["b"]
 
 
-def test_memory_for_removed_containers_is_bounded():
-    containers = Containers(Site(HOST))
-    tracemalloc.start()
-    try:
-        for number in range(16_000):
-            containers.apply_event({**event("die"), "Actor": {"ID": str(number), "Attributes": {}}})
-        retained_bytes, _ = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    # The 4,096 entries that are kept need under 0.5 MiB; all would exceed 1 MiB.
-    assert retained_bytes < 1 << 20
+def test_a_removed_container_leaves_no_record_even_if_its_description_is_late():
+    containers = containers_with(document())
+    version = containers.version("a" * 64)
+    containers.apply_event(event("destroy"))
+    assert not containers.apply_description("a" * 64, document(), version)
+    assert not containers.records
 
 
 def test_malformed_description_is_reported():

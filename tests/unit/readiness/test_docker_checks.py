@@ -54,6 +54,5 @@ def test_healthcheck_is_awaited_unless_the_site_would_be_down(route, interval_s,
 @pytest.mark.parametrize("exists", [True, False])
 def test_without_the_engine_a_container_stays_while_its_interface_exists(exists):
     containers = on_bridge(document())
-    containers.lose_engine()
-    containers.remove_unplugged(lambda _: exists)
+    containers.doubt(*containers.running(), lambda _: exists)
     assert bool(containers.desired()[0]) == exists

@@ -59,12 +59,12 @@ async def test_what_causes_no_event_is_found_by_polling_and_listing(monkeypatch)
     docker.exit("b", 3)
 
     async def until_verdict(verdict):
-        await until(lambda: [container.verdict for container in containers.running()] == [verdict])
+        await until(lambda: [each.container.health.verdict for each in containers.running()] == [verdict])
 
     async with http_server(docker.handle) as address:
         engine_task = asyncio.create_task(Engine(f"tcp://{address}", containers, lambda: None).run())
         await until_verdict(Verdict.NO_RESULT)
-        await until(lambda: [container.name for container, _ in containers.outages()] == ["b"])
+        await until(lambda: [each.container.name for each in containers.outages()] == ["b"])
         docker.probe("a", False)
         await until_verdict(Verdict.ONLY_FAILURES)
         docker.probe("a", True)

@@ -173,7 +173,7 @@ def test_ready_instances_are_the_serving_containers(seed):
 def test_restart_during_an_engine_outage_clears_the_stopping_state():
     containers = containers_with(document())
     containers.apply_event(event("kill", signal="15"))
-    containers.remove_all_but(["a" * 64])
+    containers.apply_list({"a" * 64: False}, containers.last_version)
     restarted = document(state={"StartedAt": "2026-01-31T12:00:00Z"})
     containers.apply_description("a" * 64, restarted, containers.version("a" * 64))
     assert list(states(containers).values()) == [State.READY]

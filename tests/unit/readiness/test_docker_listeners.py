@@ -6,6 +6,7 @@ import socket
 
 import pytest
 
+from kvstore.services.readiness.docker.habits import DOCKER, PODMAN
 from kvstore.services.readiness.docker.listeners import FIRST_RETRY_S, ListenerWatch
 from tests.support.depth import scaled
 from tests.support.fixtures.docker import document, healthcheck
@@ -51,7 +52,7 @@ def test_only_failures_of_a_listening_application_count(seed):
 )
 def test_without_a_refused_connection_only_podmans_first_probe_is_ignored(is_podman, age_s, expected):
     host = started()
-    host.containers.site.is_podman = is_podman
+    host.containers.site.habits = PODMAN if is_podman else DOCKER
     host.engine.advance(age_s)
     host.engine.probe("a", passes=False)
     listen(host, was_refused=False)

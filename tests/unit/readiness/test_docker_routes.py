@@ -79,7 +79,7 @@ def test_events_apply_to_every_service():
     start, kill = event("start"), event("kill", signal="15")
     start["Actor"]["Attributes"] = description["Config"]["Labels"]
     kill["Actor"]["Attributes"] = {**description["Config"]["Labels"], "signal": "15"}
-    assert containers.apply_event(start) == description["Id"]
+    assert containers.apply_event(start) == [description["Id"]]
     assert len(services(containers)) == 2
     containers.apply_event(kill)
     containers.apply_description(description["Id"], description, containers.version(description["Id"]))

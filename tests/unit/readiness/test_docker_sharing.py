@@ -38,7 +38,7 @@ class Host:
         self.documents[name] = described = document(name, state=state, networks=networks, **fields)
         described["Config"]["Labels"] = {f"kvstore.{key}": value for key, value in labels.items()}
         described["Config"]["Labels"]["com.docker.compose.project"] = name
-        if container_id := self.send("start", name):
+        for container_id in self.send("start", name):
             version = self.containers.version(container_id)
             self.containers.apply_description(container_id, described, version, self.documents.get(joins))
 
@@ -47,7 +47,7 @@ class Host:
 
     def report(self):
         self.plans()
-        return {entry["name"]: entry for entry in self.plans.details(lambda key: "")["containers"]}
+        return {entry["name"]: entry for entry in self.plans.details(lambda key: ("", None))["containers"]}
 
     def settle_claims(self):
         self.plans()

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from kvstore.services.readiness.announcer import Plan
+from kvstore.services.readiness.docker.habits import DOCKER, PODMAN
 from kvstore.services.readiness.docker.plans import ContainerPlans
 from tests.support.fixtures.docker import document, healthcheck, published
 from tests.support.fixtures.docker_host import DockerHost
@@ -16,7 +17,7 @@ UNHEALTHY = {"Status": "unhealthy", "FailingStreak": 1, "Log": [FAILURE]}
 def containers_of(*documents, pod=None, **site):
     """Returns the announcer's containers under `kvctl up` and Podman. `site` sets fields of Site."""
     containers = DockerHost().containers
-    for name, value in {"is_podman": True, "is_local": True, **site}.items():
+    for name, value in {"habits": PODMAN, "is_local": True, **site}.items():
         setattr(containers.site, name, value)
     for each in documents:
         assert containers.apply_description(each["Id"], each, 0, pod)
@@ -34,7 +35,7 @@ def test_a_rootless_container_needs_a_published_port(fields):
 
 @pytest.mark.parametrize(
     "site",
-    [{"is_rootless": False}, {"is_podman": False}, {"guard": None}, {"is_announcer_in_container": True}],
+    [{"is_rootless": False}, {"habits": DOCKER}, {"guard": None}, {"is_announcer_in_container": True}],
 )
 def test_a_proxy_that_may_reach_the_network_needs_no_published_port(site):
     desired, problems = containers_of(document(), **{"is_rootless": True, **site}).desired()
@@ -58,7 +59,7 @@ def test_a_pod_is_one_instance(second, is_problem):
 @pytest.mark.parametrize(("program", "other"), [("podman", "docker"), ("docker", "podman")])
 def test_the_status_names_the_command_of_the_engine(program, other):
     host = DockerHost()
-    host.containers.site.is_podman = program == "podman"
+    host.containers.site.habits = PODMAN if program == "podman" else DOCKER
     for name in "ab":
         host.engine.start(document(name))
     host.engine.pause("a")
@@ -75,4 +76,4 @@ def test_the_status_names_the_label_if_the_listener_is_invisible(is_rootless, la
     containers = containers_of(document(ports=published("127.0.0.1"), labels=labels), is_rootless=is_rootless)
     plans = ContainerPlans(containers, lambda instance, check: Plan(instance, check=check))
     assert len(plans()) == 1
-    assert ("set the label kvstore.check" in json.dumps(plans.details(lambda key: ""))) == warns
+    assert ("set the label kvstore.check" in json.dumps(plans.details(lambda key: ("", None)))) == warns

@@ -104,7 +104,7 @@ async def test_an_engine_without_a_working_stream_confirms_nothing(host, monkeyp
 
 
 async def test_a_result_that_is_recorded_after_its_events_is_found(host, monkeypatch):
-    monkeypatch.setattr(engine_module, "PROBE_POLL_S", 60)
+    monkeypatch.setattr("kvstore.services.readiness.docker.containers.PROBE_POLL_S", 60)
     await host.block_lists()
     host.start("c", healthcheck=healthcheck(retries=1))
     host.podman.probe("c", passes=True)
@@ -118,7 +118,7 @@ async def test_a_crash_is_an_outage_and_a_stop_is_not(host):
     host.podman.stop("a", 143)
     host.podman.exit("b", 3)
     await host.until_ready("")
-    assert [container.name for container, _ in host.containers.outages()] == ["b"]
+    assert [each.container.name for each in host.containers.outages()] == ["b"]
 
 
 def test_a_stopping_container_has_not_exited():

@@ -11,13 +11,12 @@ import ipaddress
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from kvstore.services.readiness.docker.description import Container
+from kvstore.services.readiness.docker.habits import DOCKER, Habits
 from kvstore.services.readiness.docker.labels import InvalidLabel, Labels, label_name
 from kvstore.shared.instance import Guard, is_loopback, join_address
-
-if TYPE_CHECKING:
-    from kvstore.services.readiness.docker.description import Container
 
 ALL_ADDRESSES = ("", "0.0.0.0", "::")
 MAX_ID_CHARACTERS = 128
@@ -30,22 +29,20 @@ class Site:
     # The address at which proxies reach published ports, from --host. If empty, the address is detected.
     host: str = ""
     name: str = ""  # the engine's host name
-    is_managed: bool = (
-        False  # whether `name` and `host` are instead those by which the cluster knows this host
-    )
+    is_managed: bool = False  # whether `name` and `host` are instead the cluster's names for this host
     remote_host: str = ""  # the host in the engine's URL, if that is another machine
     is_announcer_in_container: bool = False  # if so, the announcer's address is not the host's address
     allows_local_addresses: bool = False  # the user has stated that all proxies run on this host
     store_addresses: tuple[str, ...] = ()  # the IP addresses of the store's members
     is_local: bool = False  # whether the announcer runs in the network of the engine's host
-    is_podman: bool = False
+    habits: Habits = DOCKER
     is_rootless: bool = False
     guard: Guard | None = None  # the announcer's boot, network namespace and run
-    bridges: dict[str, str] = field(
-        default_factory=dict
-    )  # the interface of each bridge network, by network name
+    # The (name, address) pairs of containers that keep an address-based instance ID from an earlier release of kvctl.
+    named_by_address: frozenset[tuple[str, str]] = frozenset()
+    bridges: dict[str, str] = field(default_factory=dict)  # the interface of each bridge network, by name
     _routed_networks: set[str] = field(default_factory=set)
-    _bridge_subnets: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = field(default_factory=list)
+    _bridge_subnets: set[ipaddress.IPv4Network | ipaddress.IPv6Network] = field(default_factory=set)
 
     @property
     def is_supervised(self) -> bool:
@@ -58,20 +55,15 @@ class Site:
         return self.is_supervised and all(map(self._is_local, self.store_addresses))
 
     @property
-    def program(self) -> str:
-        """The engine's command, for use in advice."""
-        return "podman" if self.is_podman else "docker"
-
-    @property
     def needs_published_ports(self) -> bool:
         """Whether the proxy is known to run outside the network namespace that has a rootless engine's networks. Under
         rootless Docker it may run inside, because `--network host` means that namespace there."""
         is_proxy_on_host = self.is_supervised and not self.is_announcer_in_container
-        return self.is_podman and self.is_rootless and is_proxy_on_host
+        return self.habits.has_real_host_network and self.is_rootless and is_proxy_on_host
 
     def set_networks(self, networks: Iterable[Mapping[str, Any]]) -> None:
         """Applies the response to GET /networks. Networks that it does not list are treated as bridges."""
-        self._routed_networks, self._bridge_subnets, self.bridges = set(), [], {}
+        self._routed_networks, self._bridge_subnets, self.bridges = set(), set(), {}
         for network in networks:
             if network.get("Driver") != "bridge":
                 self._routed_networks.add(network["Name"])
@@ -80,7 +72,7 @@ class Site:
             self.bridges[network["Name"]] = bridge or f"br-{network.get('Id', '')[:12]}"
             for pool in (network.get("IPAM") or {}).get("Config") or ():
                 if pool.get("Subnet"):
-                    self._bridge_subnets.append(ipaddress.ip_network(pool["Subnet"], strict=False))
+                    self._bridge_subnets.add(ipaddress.ip_network(pool["Subnet"], strict=False))
 
     def instance_id(self, container_name: str) -> str:
         """Returns the default ID of a container's instance: HOST:NAME."""
@@ -145,7 +137,9 @@ class Site:
         port = labels.port or _only_port(container, labels.prefix)
         owner = "its pod, or the container whose network it uses," if container.network_of else "it"
         binding = f"127.0.0.1::{port}" if self._are_proxies_local() else port
-        option = f"`-p {binding}`" + (" or a hostPort" if container.network_of and self.is_podman else "")
+        option = f"`-p {binding}`" + (
+            " or a hostPort" if container.network_of and self.habits.has_pods else ""
+        )
         return f"the host cannot reach a rootless container's own address, so recreate {owner} with {option}"
 
     def network_of(self, container: Container, labels: Labels) -> str:

@@ -108,7 +108,7 @@ async def _follow(
     contact = StoreContact(pool, needs_all_services=containers.site.is_supervised)
     heartbeat = Heartbeat(
         lambda: engine.problem or (contact.problem if sd_notify.watchdog_s() else ""),
-        lambda: plans.details(pool.problem),
+        lambda: plans.details(lambda key: (pool.problem(key), pool.failure(key))),
     )
     async with asyncio.TaskGroup() as group:
         listeners = ListenerWatch(containers, announce, group)

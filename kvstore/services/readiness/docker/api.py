@@ -18,6 +18,7 @@ from urllib.parse import quote, urlencode
 
 import httptools
 
+from kvstore.services.readiness.docker.habits import Habits, read_habits
 from kvstore.transport.tls.verification import https_context, with_rules_of_go
 
 UNIX = "unix://"
@@ -45,13 +46,12 @@ class Api:
     def __init__(self, request: Requester) -> None:
         self._request = request
         self._prefix = ""
-        self.is_podman = False  # known after negotiate()
 
-    async def negotiate(self) -> None:
-        """Selects the engine's own version of the API for later requests."""
+    async def negotiate(self) -> Habits:
+        """Selects the engine's own version of the API for later requests, and returns the engine's habits."""
         version = await self.get("/version")
         self._prefix = f"/v{version['ApiVersion']}"
-        self.is_podman = any(part.get("Name") == "Podman Engine" for part in version.get("Components") or ())
+        return read_habits(version)
 
     async def get(self, path: str, **query: str) -> Any:
         async with self._open(path, query) as body:

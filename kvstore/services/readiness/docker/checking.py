@@ -1,19 +1,14 @@
-"""Decides how a container is checked, and whether it waits for its HEALTHCHECK. Pure."""
+"""Decides how a container is checked. Pure."""
 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
 
 from kvstore.services.readiness.checks.probe import AND, CheckTarget, Forwarding, routed_host, split_checks
 from kvstore.services.readiness.docker.address import Site
+from kvstore.services.readiness.docker.description import Container
 from kvstore.services.readiness.docker.labels import Labels
 
-if TYPE_CHECKING:
-    from kvstore.services.readiness.docker.description import Container
-
-PROMPT_HEALTHCHECK_S = 5.0
-"""A site waits for a HEALTHCHECK with at most this interval, because the proxy can hold requests for that long."""
 _LOOPBACK_CHECK = re.compile(
     r"(?P<start>https?://(?:[^/@]*@)?|tcp:|grpc:)(?:localhost|127\.0\.0\.1|0\.0\.0\.0|\[::1\])"
     r"(?::(?P<port>[0-9]{1,5}))?(?P<rest>[/?].*|)"
@@ -43,21 +38,9 @@ def with_check(site: Site, container: Container, labels: Labels, address: str) -
     return labels._replace(check=check, target=target)
 
 
-def check_replaces_healthcheck(container: Container, labels: Labels, *, has_healthy_replica: bool) -> bool:
-    """Returns whether the effective check decides while the container's HEALTHCHECK has no result yet."""
-    is_tcp = labels.check.partition(":")[0] == "tcp"
-    if not labels.check or (is_tcp and labels.target.is_forwarded and labels.target.forwarding is None):
-        return False
-    if labels.prefix + "check" in container.labels:
-        return True
-    # The HEALTHCHECK knows more than the default check, so it is skipped only if waiting would leave a site down.
-    is_prompt = container.healthcheck_interval_s <= PROMPT_HEALTHCHECK_S
-    return bool(labels.instance.routes) and not has_healthy_replica and not is_prompt
-
-
 def _forwarding(site: Site, container: Container) -> Forwarding | None:
     """Describes the published ports under the engines whose containers never have a direct address."""
-    if not (site.is_podman or site.is_rootless):
+    if site.habits.has_unique_veths and not site.is_rootless:
         return None
     ports = [(host_port, port) for port, bindings in container.published.items() for _, host_port in bindings]
     return Forwarding(container.id, container.pid, tuple(sorted(ports)), site.is_rootless)

@@ -4,68 +4,43 @@ Invariant: a ready instance belongs to exactly one running container that was st
 leads to that container from every host that can reach the store. No container with another name or on another host has
 the same default ID.
 
-The input is the engine's JSON: events (GET /events) and descriptions of containers (GET /containers/ID/json).
+An event that stops a container takes effect immediately. An event may arrive while a description is being requested,
+and make that description stale, so a description for an earlier version() of a container is ignored.
 
-An event that stops a container takes effect immediately. If more has to be known, apply_event() returns the ID of the
-container to inspect. An event may arrive while a description is being requested, and make that description stale. Each
-container therefore has a version(), which is the number of its events, and a description for an earlier version is
-ignored.
-
-    container                                  instance
-    running, healthy or without health check   ready while the announcer's check passes
-    running, no result of the check yet        starting, with the exceptions in checking.py
-    running, only failed results so far        starting
-    running, unhealthy                         failed
-    stopping, paused, not running              none; outages.py gives the reason
-
-A container has one instance for each of its services.
-
-A container that has received a stop signal has no instance until it is restarted, even if it keeps running.
+Labels, addresses and checks are derived again only for a container that has changed, or after the Site has changed.
 """
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from copy import copy
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
+from kvstore.services.readiness.checks.probe import CheckTarget
 from kvstore.services.readiness.docker.address import Site
-from kvstore.services.readiness.docker.checking import check_replaces_healthcheck, with_check
-from kvstore.services.readiness.docker.description import Container, Phase, read_container
-from kvstore.services.readiness.docker.healthcheck import (
-    EVENT_VERDICTS,
-    START_PROBE_S,
-    AwaitedListener,
-    Verdict,
-)
+from kvstore.services.readiness.docker.checking import with_check
+from kvstore.services.readiness.docker.description import Container, Phase, read_container, sketch
+from kvstore.services.readiness.docker.habits import read_event
 from kvstore.services.readiness.docker.host_ports import port_conflict
+from kvstore.services.readiness.docker.judgment import Cause, can_stand_in, judge
 from kvstore.services.readiness.docker.labels import (
     PREFIX,
     InvalidLabel,
     Labels,
     is_labeled,
     label_name,
-    opt_out,
-    read_identity,
     read_labels,
-    routes_of,
-    service_prefixes,
-    unknown_label_lines,
 )
 from kvstore.services.readiness.docker.lineage import Listing, Origin
-from kvstore.services.readiness.docker.outages import STOP_STATUSES, Outage, outage_of
 from kvstore.services.readiness.docker.projects import services_by_project
+from kvstore.services.readiness.docker.record import HEALTH_AFTER, PHASE_AFTER, Record
 from kvstore.shared.instance import Instance, InvalidInstance, State, at_host, check, default_id
 
-# SIGINT, SIGKILL and SIGTERM. Other signals count only if they are the container's StopSignal, because
-# their effect depends on the program: SIGQUIT, for example, does not stop Java.
-STOP_SIGNALS = {"2", "9", "15"}
-PHASE_AFTER = {"die": Phase.EXITED, "stop": Phase.EXITED, "pause": Phase.PAUSED}
-INSPECT_EVENTS = {"start", "unpause", "restart", "rename", "update", "kill", "health_status", *PHASE_AFTER}
-PODMAN_EVENTS = {"died": "die", "cleanup": "die", "remove": "destroy"}  # Podman's names -> Docker's
-MAX_VERSIONS = 4096  # number of containers, current and former, whose version is remembered
+RECORDED_EVENTS = {"start", "unpause", "restart", "rename", "update", "kill", "health_status"}
+RECORDED_EVENTS |= {*PHASE_AFTER, *HEALTH_AFTER}
+PROBE_POLL_S = 2.0  # how long a container is polled after an event that precedes a probe's result
 NO_ADDRESS = "unknown.invalid:1"  # An instance needs an address. This one never resolves (RFC 6761).
 UNCONFIRMED = "the engine does not confirm the container's address: check that the engine is running"
 
@@ -75,166 +50,117 @@ def subject_of(name: str, prefix: str) -> str:
     return name if prefix == PREFIX else f"{name} (labels {prefix}*)"
 
 
+class AwaitedListener(NamedTuple):
+    """A port on which one run of a container has not been seen to listen yet."""
+
+    container_id: str
+    started_at: float
+    address: str
+    target: CheckTarget
+
+
 @dataclass(slots=True)
 class Containers:
     """All labelled containers of an engine, by id."""
 
     site: Site
-    # The (name, address) pairs of containers that keep an address-based instance ID from an earlier release of kvctl.
-    named_by_address: set[tuple[str, str]] = field(default_factory=set)
+    records: dict[str, Record] = field(default_factory=dict)
+    now: float = 0.0  # the Unix time of the last advance()
+    last_version: int = 0
     # The ready instances that an earlier announcer has left in the store at their present addresses.
     left_ready: list[Instance] = field(default_factory=list)
-    _containers: dict[str, Container] = field(default_factory=dict)
-    _versions: dict[str, int] = field(default_factory=dict)
-    # Containers whose description cannot be parsed, and why.
-    _invalid: dict[str, str] = field(default_factory=dict)
-    # The signals that each container has received since it started. Its stop signal may not be known yet.
-    _signals: dict[str, set[str]] = field(default_factory=dict)
-    # For each container whose exit was seen, whether a user stopped the container.
-    _was_stopped: dict[str, bool] = field(default_factory=dict)
-    # Containers that have not been inspected since the event stream was interrupted.
-    _missed_events: set[str] = field(default_factory=set)
-    # Containers whose description may be out of date, because the engine or their inspection has failed.
-    _unconfirmed: set[str] = field(default_factory=set)
+    _has_changed: bool = False  # since the last advance()
+    _drafted_for: Site | None = None  # a copy of the site for which the records' drafts are valid
     # The services of the running containers that have routes, by the name in their labels and by Compose project.
     _services: dict[str, dict[str, str]] = field(default_factory=dict)
-    _healthy_services: set[str] = field(default_factory=set)  # the services that have a healthy container
     # Returns the route claims of a service in the store, oldest first.
     claims_of: Callable[[str], list[Listing]] = field(default=lambda service: [])
 
-    def running(self) -> list[Container]:
+    def running(self) -> list[Record]:
         """Returns the containers that may have instances, oldest first."""
-        running = (container for container in self._containers.values() if container.state is not None)
-        return sorted(running, key=lambda container: (container.created, container.id))
+        running = (record for record in self.records.values() if record.is_running)
+        return sorted(running, key=lambda record: (record.container.created, record.container.id))
 
-    def outages(self) -> list[tuple[Container, Outage]]:
-        """Returns the servers that should be running and are not, each with the reason, the last one started first."""
-        found = [
-            (container, outage)
-            for container in self._containers.values()
-            if not container.exclusion and service_prefixes(container.labels)
-            if (outage := outage_of(container, self._was_stopped.get(container.id), self.site.program))
-        ]
-        return sorted(found, key=lambda pair: pair[0].started_at, reverse=True)
+    def outages(self) -> list[Record]:
+        """Returns the servers that should be running and are not, the last one started first."""
+        found = (
+            record
+            for record in self.records.values()
+            if not record.is_running and record.is_described
+            if record.container.services and not record.container.exclusion
+            if judge(record, self.now) is not Cause.ENDED
+        )
+        return sorted(found, key=lambda record: record.container.started_at, reverse=True)
+
+    def advance(self, now: float) -> bool:
+        """Sets the Unix time, and returns whether desired() may have changed since the last call."""
+        has_changed, self._has_changed, self.now = self._has_changed, False, now
+        return has_changed
 
     def take_resumed(self) -> set[bytes]:
         """Returns, only once, the keys of the instances in `left_ready` whose containers have not restarted since."""
         left_ready, self.left_ready = self.left_ready, []
-        started_ms = {container.name: container.started_at.timestamp() * 1000 for container in self.running()}
+        started_ms = {each.container.name: each.container.started_at * 1000 for each in self.running()}
         return {each.key for each in left_ready if started_ms.get(each.name, math.inf) < each.since_ms}
 
     def awaited_listeners(self) -> Iterator[AwaitedListener]:
         """Yields the ports of the containers that could be served if their HEALTHCHECK has failed only too early."""
-        for container, prefix in self._declared():
-            if container.verdict is Verdict.HEALTHY or container.listening_since is not None:
-                continue
-            with contextlib.suppress(InvalidLabel, InvalidInstance):
-                labels = self._desired_instance(container, prefix)
-                if check_replaces_healthcheck(container, labels, has_healthy_replica=False):
-                    tcp = with_check(
-                        self.site, container, labels._replace(check="tcp"), labels.instance.address
-                    )
-                    yield AwaitedListener(
-                        container.id, container.started_at, at_host(labels.instance).address, tcp.target
-                    )
+        for record, _, labels in self._drafts():
+            container = record.container
+            is_awaited = record.run.listening_since is None and judge(record, self.now) is not Cause.HEALTHY
+            if is_awaited and isinstance(labels, Labels) and can_stand_in(container, labels):
+                tcp = with_check(self.site, container, labels._replace(check="tcp"), labels.instance.address)
+                address = at_host(labels.instance).address
+                yield AwaitedListener(container.id, container.started_at, address, tcp.target)
 
     def set_listening(self, listener: AwaitedListener, accepted_at: float, *, was_refused: bool) -> None:
         """Records the Unix time of the first connection that an application has accepted.
 
         Unless an earlier connection `was_refused`, the application may have listened all along, so its failures count.
-        The exception is Podman's first probe, which can be over before the announcer knows the container."""
-        container = self._containers.get(listener.container_id)
-        if container is not None and container.started_at == listener.started_at:
-            presumed_at = container.started_at.timestamp() + (START_PROBE_S if self.site.is_podman else 0)
-            container.listening_since = accepted_at if was_refused else min(accepted_at, presumed_at)
-
-    def has_exited(self, container_id: str) -> bool:
-        container = self._containers.get(container_id)
-        return container is not None and container.phase is Phase.EXITED
+        The exception is a probe at the start, which can be over before the announcer knows the container."""
+        record = self.records.get(listener.container_id)
+        if record is not None and record.container.started_at == listener.started_at:
+            presumed_at = listener.started_at + self.site.habits.first_probe_s
+            record.run.listening_since = accepted_at if was_refused else min(accepted_at, presumed_at)
 
     def forget_services(self) -> None:
         """Discards the projects' service names, which must be chosen again once the route claims are known."""
         self._services = {}
 
-    def lose_engine(self) -> None:
-        """Records that containers may change unnoticed until they are inspected again."""
-        self._unconfirmed, self._missed_events = set(self._containers), set(self._containers)
-
-    def fail_inspection(self, container_id: str, reason: str) -> None:
-        """Records that the engine has not described a container."""
-        if container_id in self._containers:
-            self._unconfirmed.add(container_id)
-        else:
-            self._invalid[container_id] = f"the engine cannot inspect it ({reason}): restart or remove it"
-
-    def remove_unplugged(self, has_interface: Callable[[str], bool]) -> None:
-        """Withdraws the unconfirmed containers that have lost a veth interface, and with it their address."""
-        for container in self.running():
-            if container.id in self._unconfirmed and not all(
-                map(has_interface, container.interfaces.values())
-            ):
-                container.phase = Phase.EXITED
+    def doubt(self, record: Record, has_interface: Callable[[str], bool]) -> None:
+        """Records that a container may change unnoticed. Withdraws the container if it has lost an interface."""
+        record.is_confirmed, self._has_changed = False, True
+        if record.is_running and not all(map(has_interface, record.container.interfaces.values())):
+            record.update(replace(record.container, phase=Phase.EXITED))
 
     def version(self, container_id: str) -> int:
-        """Returns the number of events received for this container."""
-        return self._versions.get(container_id, 0)
+        """Returns a number that changes with each event of this container."""
+        return self.records[container_id].version if container_id in self.records else 0
 
-    def apply_event(self, event: Mapping[str, Any]) -> str:
-        """Returns the id of the container to inspect after this event; "" if none."""
-        actor = event.get("Actor") or {}
-        attributes = actor.get("Attributes") or {}
-        action = str(event.get("Action", ""))
-        if event.get("Type") == "network" and action in ("connect", "disconnect"):
-            return self._new_version(str(attributes.get("container") or actor.get("ID", "")))
-        if event.get("Type") != "container":
-            return ""
-        container_id = str(actor.get("ID", ""))
-        kind, _, health = action.partition(": ")
-        kind = PODMAN_EVENTS.get(kind, kind)
-        container = self._containers.get(container_id)
-        if container is None and not is_labeled(attributes):
-            return ""
-        if kind == "destroy":
-            self._new_version(container_id)
-            self._forget(container_id)
-            return ""
-        if kind == "start":
-            self._forget_run(container_id)
-        elif kind == "kill" and attributes.get("signal"):  # Podman does not report the signal.
-            self._signals.setdefault(container_id, set()).add(str(attributes["signal"]))
-        elif kind == "die":
-            # After `podman stop`, the exit status can be the only trace of the signal.
-            was_signaled = self.site.is_podman and str(attributes.get("exitCode")) in map(str, STOP_STATUSES)
-            self._was_stopped.setdefault(container_id, was_signaled or self._has_stop_signal(container_id))
-            self._signals.pop(container_id, None)
-        elif kind == "stop":
-            self._was_stopped[container_id] = True
-        if container is not None:
-            container.phase = PHASE_AFTER.get(kind, container.phase)
-            if kind == "die" and str(attributes.get("exitCode")).isdecimal():
-                container.exit_code = int(attributes["exitCode"])
-            self._apply_signals(container)
-            if kind == "health_status" and health in EVENT_VERDICTS and container.phase is Phase.RUNNING:
-                # The next poll shows when a failed probe began.
-                container.reported_verdict, container.last_failure_at = EVENT_VERDICTS[health], math.inf
-                container.may_change_silently = container.reported_verdict is Verdict.UNHEALTHY
-                self._new_version(container_id)
-                return ""
-        return self._new_version(container_id) if kind in INSPECT_EVENTS else ""
-
-    def sharing_network(self, event: Mapping[str, Any]) -> list[str]:
-        """Returns the IDs of containers to inspect because the network that they share has changed or disappeared."""
-        actor, action = event.get("Actor") or {}, event.get("Action")
-        if event.get("Type") == "network":  # Podman's actor is the container, and Docker's is the network.
-            changed_id = (actor.get("Attributes") or {}).get("container") or actor.get("ID")
-        else:
-            changed_id = actor.get("ID") if action in ("start", "die", "died") else None
-        affected = [
-            container.id
-            for container in self._containers.values()
-            if changed_id and container.network_of == changed_id
-        ]
-        return [self._new_version(container_id) for container_id in affected]
+    def apply_event(self, line: Mapping[str, Any]) -> list[str]:
+        """Applies a line of GET /events, and returns the IDs of the containers to inspect."""
+        if (event := read_event(line, self.site.habits)) is None:
+            return []
+        container_id, action = event.container_id, event.action
+        affected = [container_id] if action == "network" else []
+        if action in ("network", "start", "die"):
+            affected += [
+                key for key, each in self.records.items() if each.container.network_of == container_id
+            ]
+        for key in affected:
+            self._touch(key, {}).is_readdressed = True
+        if event.precedes_result and container_id in self.records:
+            self.records[container_id].run.poll_until = self.now + PROBE_POLL_S
+        if action == "destroy":
+            self._remove(container_id)
+        elif action in RECORDED_EVENTS and (container_id in self.records or is_labeled(event.attributes)):
+            record = self._touch(container_id, event.attributes)
+            previous = record.container
+            record.apply_event(event)
+            self._has_changed |= record.container is not previous or action == "start"
+            if not (action in HEALTH_AFTER and record.is_running):
+                affected.append(container_id)
+        return affected
 
     def apply_description(
         self,
@@ -253,40 +179,36 @@ class Containers:
         """
         if version != self.version(container_id):
             return False
-        self._invalid.pop(container_id, None)
         if document is None:
-            self._forget(container_id)
+            self._remove(container_id)
             return True
+        record = self.records.get(container_id) or self._touch(container_id, {})
+        previous = record.container if record.is_confirmed else None
         try:
             container = read_container(document, network, image)
         except ValueError as error:
-            self._containers.pop(container_id, None)
-            self._invalid[container_id] = str(error)
-            return True
-        container.interfaces = interfaces or {}
-        self._unconfirmed.discard(container_id)
-        previous = self._containers.get(container_id)
-        if (
-            previous is not None
-            and previous.started_at != container.started_at
-            and container_id in self._missed_events
-        ):
-            self._forget_run(container_id)
-        if previous is not None and previous.started_at == container.started_at:
-            container.listening_since = previous.listening_since
-        self._missed_events.discard(container_id)
-        if is_labeled(container.labels):
-            self._containers[container_id] = container
-            self._apply_signals(container)
+            record.container, record.is_described, record.error = sketch(container_id, {}), False, str(error)
         else:
-            self._containers.pop(container_id, None)
+            if not is_labeled(container.labels):
+                self._remove(container_id)
+                return True
+            record.apply_description(replace(container, interfaces=interfaces or {}))
+        self._has_changed |= record.container is not previous
         return True
 
-    def remove_all_but(self, container_ids: Iterable[str]) -> None:
-        """Removes the containers that are not in the engine's list, which is read after each new connection."""
-        for container_id in {*self._containers, *self._invalid} - set(container_ids):
-            self._forget(container_id)
-        self._missed_events = set(self._containers)
+    def apply_list(self, has_exited: Mapping[str, bool], version: int) -> list[str]:
+        """Applies the engine's list, which tells by ID whether each container has exited, and was requested when
+        `last_version` was `version`. Returns the IDs of the containers to inspect, the exited ones last."""
+        unchanged = set()
+        for key, record in list(self.records.items()):
+            record.may_lack_events = True
+            if has_exited.get(key) and record.is_described and record.container.phase is Phase.EXITED:
+                unchanged.add(key)
+            elif has_exited.get(key, True) and record.version <= version:
+                self._remove(key)
+        for key in has_exited:
+            (self.records.get(key) or self._touch(key, {})).is_listed_as_exited = has_exited[key]
+        return sorted((key for key in has_exited if key not in unchanged), key=has_exited.__getitem__)
 
     def desired(self) -> tuple[dict[bytes, Labels], dict[str, str]]:
         """Returns the instances to announce, by key, and the problems of containers that get no traffic, by name.
@@ -294,31 +216,28 @@ class Containers:
         If containers of one service have the same ID or address, only the oldest is announced. A port of the host
         belongs to one container across all services (see host_ports.py).
         """
-        identities = list(self._identities())
-        self._separate_projects(identities)
-        self._healthy_services = {
-            self._service(container, identity)
-            for container, identity in identities
-            if container.state is State.READY
+        self._separate_projects()
+        healthy_services = {
+            self._service(record.container, prefix)
+            for record, prefix, _ in self._drafts()
+            if not record.container.exclusion and judge(record, self.now) is Cause.HEALTHY
         }
         by_key: dict[bytes, Labels] = {}
         holders: dict[tuple[str, str], Container] = {}  # by service and address
-        problems: dict[str, str] = {cid[:12]: problem for cid, problem in self._invalid.items()}
-        for container, prefix in self._declared():
-            subject = subject_of(container.name, prefix)
-            try:
-                labels = self._desired_instance(container, prefix)
-            except (InvalidLabel, InvalidInstance) as error:
-                problems[subject] = str(error)
+        problems = {key[:12]: record.error for key, record in self.records.items() if record.error}
+        for record, prefix, labels in self._drafts():
+            container, subject = record.container, subject_of(record.container.name, prefix)
+            if isinstance(labels, str):
+                problems[subject] = labels
                 continue
             instance = labels.instance
+            cause = judge(record, self.now, labels, instance.service in healthy_services)
+            if cause.state is State.STARTING or cause.state is State.FAILED:
+                instance = replace(instance, state=cause.state, answer=cause.reason)
             has_id = label_name(container.labels, prefix, "id") in container.labels
-            if not has_id and (
-                conflict := port_conflict(self.site, container, prefix, self._containers.values())
-            ):
-                problems[subject] = (
-                    f"{conflict}: use another port, or set the label {prefix}id to share the port"
-                )
+            if not has_id and (conflicts := self.port_conflicts(container, [prefix])):
+                remedy = f"use another port, or set the label {prefix}id to share the port"
+                problems[subject] = f"{conflicts[0]}: {remedy}"
                 continue
             if other := by_key.get(instance.key):
                 problems[subject] = (
@@ -329,75 +248,49 @@ class Containers:
             holder = holders.setdefault((instance.service, instance.address), container)
             if holder is not container and not has_id:
                 # `podman kube play` copies a pod's labels to all its containers, which is no mistake of the user.
-                is_same_pod = self.site.is_podman and container.network_of == holder.network_of != ""
-                if not is_same_pod or routes_of(container.labels) != routes_of(holder.labels):
+                is_same_pod = self.site.habits.has_pods and container.network_of == holder.network_of != ""
+                if not is_same_pod or container.routes != holder.routes:
                     problems[subject] = f"container {holder.name} is already announced at {instance.address}"
                 elif instance.state is State.FAILED:
                     problems[subject] = f"{instance.answer}, but its pod is announced as {holder.name}"
                 continue
-            is_unconfirmed = (
-                self.site.is_supervised and labels.needs_engine and container.id in self._unconfirmed
-            )
-            if (
-                objection := UNCONFIRMED
-                if is_unconfirmed
-                else self.site.objection(container, instance.address)
-            ):
+            is_unconfirmed = self.site.is_supervised and labels.needs_engine and not record.is_confirmed
+            if objection := UNCONFIRMED if is_unconfirmed else labels.objection:
                 # It is registered as failed, so that `kvctl services` shows the reason.
                 problems[subject] = objection
-                labels = labels._replace(instance=replace(instance, state=State.FAILED, answer=objection))
-            by_key[instance.key] = labels
+                instance = replace(instance, state=State.FAILED, answer=objection)
+            by_key[instance.key] = labels._replace(instance=instance)
         return by_key, problems
 
-    def rejected(self) -> list[Instance]:
-        """Returns a failed instance for each site with invalid labels, so that every host can show the reason."""
-        instances = []
-        for container, prefix in self._declared():
-            if container.exclusion or not container.labels.get(prefix + "route"):
-                continue
-            try:
-                self._desired_instance(container, prefix)
-            except (InvalidLabel, InvalidInstance) as error:
-                instance_id = self.site.instance_id(container.name)
-                identity = read_identity(container.labels, prefix) or Instance(instance_id, "", "")
-                instances.append(
-                    replace(
-                        identity,
-                        service=self._service(container, identity),
-                        id=instance_id,
-                        address=NO_ADDRESS,
-                        state=State.FAILED,
-                        answer=str(error),
-                        host=self.site.name,
-                        name=container.name,
-                        listed_routes_only=True,
-                    )
-                )
-        return instances
+    def rejected(self) -> Iterator[Instance]:
+        """Yields a failed instance for each site with invalid labels, so that every host can show the reason."""
+        for record, prefix, error in self._drafts():
+            container = record.container
+            if isinstance(error, str) and not container.exclusion and container.labels.get(prefix + "route"):
+                instance = self._named(container.services[prefix] or Instance("", "", ""), container, prefix)
+                yield replace(instance, address=NO_ADDRESS, state=State.FAILED, answer=error)
 
-    def port_conflicts(self, container_id: str) -> list[str]:
-        """Returns a message for each port of the host that a container names and another container has."""
-        if (container := self._containers.get(container_id)) is None:
-            return []
-        prefixes, others = service_prefixes(container.labels), self._containers.values()
+    def port_conflicts(self, container: Container, prefixes: Iterable[str]) -> list[str]:
+        """Returns a message for each port of the host that one of these services names and another container has."""
+        others = [each.container for each in self.records.values()] if container.shares_host else []
         return sorted({port_conflict(self.site, container, prefix, others) for prefix in prefixes} - {""})
 
-    def unknown_labels(self) -> dict[str, list[str]]:
-        """Returns warnings about unknown labels, by container name."""
-        warnings = {
-            container.name: unknown_label_lines(container.labels)
-            for container in self._containers.values()
-            if container.state is not None
-            and (service_prefixes(container.labels) or not opt_out(container.labels))
-        }
-        return {name: lines for name, lines in warnings.items() if lines}
-
-    def _declared(self) -> list[tuple[Container, str]]:
-        return [
-            (container, prefix)
-            for container in self.running()
-            for prefix in service_prefixes(container.labels)
-        ]
+    def _drafts(self) -> Iterator[tuple[Record, str, Labels | str]]:
+        """Yields each service of the running containers: its label prefix, and its ready instance or an error."""
+        if self.site != self._drafted_for:
+            self._drafted_for = copy(self.site)
+            for record in self.records.values():
+                record.drafts.clear()
+        for record in self.running():
+            for prefix in record.container.services:
+                if (key := (prefix, self._service(record.container, prefix))) not in record.drafts:
+                    try:
+                        record.drafts[key] = record.container.exclusion or self._draft(
+                            record.container, prefix
+                        )
+                    except (InvalidLabel, InvalidInstance) as error:
+                        record.drafts[key] = str(error)
+                yield record, prefix, record.drafts[key]
 
     def _origin(self, container: Container) -> Origin:
         name = container.labels.get("com.docker.compose.service", container.name)
@@ -405,22 +298,18 @@ class Containers:
         is_composed = "com.docker.compose.container-number" in container.labels
         return Origin(self.site.name, container.project, name if is_composed else container.name)
 
-    def _identities(self) -> Iterator[tuple[Container, Instance]]:
-        for container, prefix in self._declared():
-            if not container.exclusion and (identity := read_identity(container.labels, prefix)):
-                yield container, identity
-
-    def _separate_projects(self, identities: Iterable[tuple[Container, Instance]]) -> None:
+    def _separate_projects(self) -> None:
         """Chooses the projects' services. Only `kvctl up` separates Compose projects, because another announcer's role
         or proxy may be limited to the name in the label."""
         if not self.site.is_supervised:
             return
         listed: dict[str, dict[str, set[str]]] = {}
-        for container, identity in identities:
-            if identity.routes:
-                listed.setdefault(identity.service, {}).setdefault(container.project, set()).update(
-                    identity.routes
-                )
+        for container in (record.container for record in self.running() if not record.container.exclusion):
+            for each in container.services.values():
+                if each and each.routes:
+                    listed.setdefault(each.service, {}).setdefault(container.project, set()).update(
+                        each.routes
+                    )
         self._services = {
             name: services_by_project(
                 name, routes, self._services.get(name, {}), self.claims_of, self.site.name
@@ -428,68 +317,39 @@ class Containers:
             for name, routes in listed.items()
         }
 
-    def _service(self, container: Container, identity: Instance) -> str:
+    def _service(self, container: Container, prefix: str) -> str:
+        if (identity := container.services[prefix]) is None:
+            return self.site.instance_id(container.name)
         by_project = self._services.get(identity.service, {}) if identity.routes else {}
         return by_project.get(container.project, identity.service)
 
-    def _desired_instance(self, container: Container, prefix: str) -> Labels:
-        if container.exclusion:
-            raise InvalidLabel(container.exclusion)
+    def _named(self, instance: Instance, container: Container, prefix: str) -> Instance:
+        service, name = self._service(container, prefix), container.name
+        instance = replace(instance, service=service, id=instance.id or self.site.instance_id(name))
+        return replace(instance, host=self.site.name, name=name, listed_routes_only=True)
+
+    def _draft(self, container: Container, prefix: str) -> Labels:
         labels = read_labels(container.labels, prefix)
-        address = self.site.address_of(container, labels)
+        address, guard = self.site.address_of(container, labels), self.site.guard_of(container, labels)
         labels = with_check(self.site, container, labels, address)
-        service = self._service(container, labels.instance)
-        state, guard = container.state, self.site.guard_of(container, labels)
-        assert state is not None, "only running containers have instances"
-        if container.verdict is Verdict.NO_RESULT and check_replaces_healthcheck(
-            container, labels, has_healthy_replica=service in self._healthy_services
-        ):
-            state = State.READY  # the announcer still waits until the check passes
-        if prefix == PREFIX and (container.name, address) in self.named_by_address:
-            instance_id = default_id(address)
-        else:
-            instance_id = self.site.instance_id(container.name)
-        instance = replace(
-            labels.instance,
-            service=service,
-            guard=guard,
-            id=labels.instance.id or instance_id,
-            address=address,
-            state=state,
-            answer="" if state is State.READY else container.verdict.reason,
-            host=self.site.name,
-            name=container.name,
-            listed_routes_only=True,
-        )
+        instance = replace(self._named(labels.instance, container, prefix), address=address, guard=guard)
+        if prefix == PREFIX and (container.name, address) in self.site.named_by_address:
+            instance = replace(instance, id=labels.instance.id or default_id(address))
         check(at_host(instance))
-        needs_engine = not (container.shares_host or (guard and guard.interface))
-        return labels._replace(instance=instance, origin=self._origin(container), needs_engine=needs_engine)
+        return labels._replace(
+            instance=instance,
+            origin=self._origin(container),
+            needs_engine=not (container.shares_host or (guard and guard.interface)),
+            objection=self.site.objection(container, address),
+        )
 
-    def _has_stop_signal(self, container_id: str) -> bool:
-        container = self._containers.get(container_id)
-        stop_signals = {*STOP_SIGNALS, container.stop_signal} if container else STOP_SIGNALS
-        return not self._signals.get(container_id, set()).isdisjoint(stop_signals)
+    def _touch(self, container_id: str, attributes: Mapping[str, str]) -> Record:
+        """Returns a container's record, which is created if necessary, with a new version."""
+        record = self.records.get(container_id) or Record(sketch(container_id, attributes))
+        self.records[container_id] = record
+        record.version = self.last_version = self.last_version + 1
+        return record
 
-    def _apply_signals(self, container: Container) -> None:
-        if container.phase is Phase.RUNNING and self._has_stop_signal(container.id):
-            container.phase = Phase.STOPPING
-
-    def _forget_run(self, container_id: str) -> None:
-        """Discards what events have shown about the container's previous run."""
-        self._signals.pop(container_id, None)
-        self._was_stopped.pop(container_id, None)
-
-    def _new_version(self, container_id: str) -> str:
-        if container_id:
-            self._versions[container_id] = self._versions.pop(container_id, 0) + 1
-            while len(self._versions) > MAX_VERSIONS:  # drops the container whose last event is the oldest
-                del self._versions[next(iter(self._versions))]
-        return container_id
-
-    def _forget(self, container_id: str) -> None:
-        """Removes a container, but keeps its version, because a description of the container may still arrive.
-        Container IDs are never reused."""
-        self._containers.pop(container_id, None)
-        self._invalid.pop(container_id, None)
-        self._forget_run(container_id)
-        self._unconfirmed.discard(container_id)
+    def _remove(self, container_id: str) -> None:
+        if record := self.records.pop(container_id, None):
+            self._has_changed |= record.is_described or bool(record.error)

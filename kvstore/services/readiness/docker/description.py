@@ -6,21 +6,16 @@ import re
 import signal
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from datetime import datetime
 from enum import Enum, auto
+from functools import cached_property
 from typing import Any
 
-from kvstore.services.readiness.docker.healthcheck import (
-    Verdict,
-    last_failure_at,
-    may_change_silently,
-    read_verdict,
-)
+from kvstore.services.readiness.docker.healthcheck import Health, interval_s, read_health, unix_time
 from kvstore.services.readiness.docker.kinds import doubtful_services, exclusion
-from kvstore.shared.instance import State
+from kvstore.services.readiness.docker.labels import read_identity, service_prefixes, unknown_label_lines
+from kvstore.shared.instance import Instance
 
 REALTIME_SIGNALS = {"MIN": 34, "MAX": 64}  # SIGRTMIN and SIGRTMAX, as Docker numbers them
-HEALTHCHECK_INTERVAL_NS = 30 * 10**9  # Docker's default
 
 
 class Phase(Enum):
@@ -33,7 +28,7 @@ class Phase(Enum):
     EXITED = auto()  # also if it has never started
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True)
 class Container:
     """A labelled container, as it was last inspected, with the state from later events."""
 
@@ -42,9 +37,7 @@ class Container:
     created: str
     labels: Mapping[str, str]
     phase: Phase
-    reported_verdict: Verdict  # according to all results of the HEALTHCHECK
-    may_change_silently: bool  # whether `reported_verdict` can change without an event
-    last_failure_at: float  # see last_failure_at()
+    health: Health
     exit_code: int
     start_error: str  # why the engine could not start the container, or ""
     restart_count: int  # how often the restart policy has restarted the container
@@ -56,47 +49,28 @@ class Container:
     networks: Mapping[str, str]  # network name -> the container's IP address in that network
     network_of: str  # ID of the container whose network this one uses; "" if it has its own network
     has_lost_network: bool  # whether `network_of` restarted, leaving this container in the old network
-    started_at: datetime
+    started_at: float  # a Unix time
     exclusion: str  # why the container is never announced, or "" if it may be a server
     # The label prefixes of the services that the container inherits from its image, if the container overrides the
     # image's command. Such a container may not be running the service.
     doubtful_services: frozenset[str]
     first_network: str  # the network with which the container was created
     healthcheck_interval_s: float
+    pid: int  # of the main process, in the engine's PID namespace
     interfaces: Mapping[str, str] = field(default_factory=dict)  # network name -> the host's veth interface
-    listening_since: float | None = None  # a Unix time; None until the application has been seen to listen
-    pid: int = 0  # of the main process, in the engine's PID namespace
+
+    @cached_property
+    def services(self) -> dict[str, Instance | None]:
+        """The name and routes of each service by its label prefix, or None if they are invalid."""
+        return {prefix: read_identity(self.labels, prefix) for prefix in service_prefixes(self.labels)}
+
+    @cached_property
+    def label_warnings(self) -> list[str]:
+        return unknown_label_lines(self.labels)
 
     @property
-    def verdict(self) -> Verdict:
-        """The HEALTHCHECK's verdict, without the failures from before the application listened."""
-        is_early = self.listening_since is not None and self.last_failure_at < self.listening_since
-        return (
-            Verdict.NO_RESULT
-            if is_early and self.reported_verdict is not Verdict.HEALTHY
-            else self.reported_verdict
-        )
-
-    @property
-    def needs_polling(self) -> bool:
-        """Whether `verdict` can change without an event."""
-        return self.may_change_silently or self.verdict is not self.reported_verdict
-
-    def has_new_result(self, document: Mapping[str, Any]) -> bool:
-        """Returns whether a later description of the container shows a HEALTHCHECK result that matters."""
-        return (read_verdict(document), last_failure_at(document)) != (
-            self.reported_verdict,
-            self.last_failure_at,
-        )
-
-    @property
-    def state(self) -> State | None:
-        """The state of the container's instances according to the engine, or None if it has no instances."""
-        return self.verdict.state if self.phase is Phase.RUNNING else None
-
-    @property
-    def has_process(self) -> bool:
-        return self.phase in (Phase.RUNNING, Phase.STOPPING, Phase.PAUSED)
+    def routes(self) -> list[str]:
+        return [route for identity in self.services.values() if identity for route in identity.routes]
 
     @property
     def project(self) -> str:
@@ -133,7 +107,7 @@ def read_container(
         if network is document:
             exposed |= published.keys()
         mode = str(network["HostConfig"].get("NetworkMode"))
-        interval_ns = (document["Config"].get("Healthcheck") or {}).get("Interval") or HEALTHCHECK_INTERVAL_NS
+        started_at = unix_time(state.get("StartedAt"))
         restart_policy = (document["HostConfig"].get("RestartPolicy") or {}).get("Name")
         return Container(
             id=document["Id"],
@@ -141,9 +115,7 @@ def read_container(
             created=document.get("Created", ""),
             labels=document["Config"].get("Labels") or {},
             phase=_phase(state),
-            reported_verdict=read_verdict(document),
-            may_change_silently=may_change_silently(document),
-            last_failure_at=last_failure_at(document),
+            health=read_health(document),
             exit_code=int(state.get("ExitCode") or 0),
             start_error=str(state.get("Error") or ""),
             restart_count=int(document.get("RestartCount") or 0),
@@ -158,20 +130,22 @@ def read_container(
                 if attachment.get("IPAddress") or attachment.get("GlobalIPv6Address")
             },
             network_of="" if network is document else network["Id"],
-            has_lost_network=_started_at(state) < _started_at(network["State"]),
-            started_at=_started_at(state),
+            has_lost_network=started_at < unix_time(network["State"].get("StartedAt")),
+            started_at=started_at,
             exclusion=exclusion(document),
             doubtful_services=doubtful_services(document, image),
             first_network="bridge" if mode == "default" else mode,
-            healthcheck_interval_s=interval_ns / 1e9,
+            healthcheck_interval_s=interval_s(document),
             pid=int(state.get("Pid") or 0),
         )
     except (KeyError, TypeError, AttributeError, ValueError) as error:
         raise ValueError(f"cannot parse the engine's description: {error!r}") from None
 
 
-def _started_at(state: Mapping[str, Any]) -> datetime:
-    return datetime.fromisoformat(state.get("StartedAt") or "2000-01-01T00:00:00Z")
+def sketch(container_id: str, attributes: Mapping[str, str]) -> Container:
+    """Returns a container that is not running, and has only the name and labels in an event's attributes."""
+    known = {"Id": container_id, "Name": attributes.get("name", ""), "Config": {"Labels": attributes}}
+    return read_container({**known, "State": {"Running": False}, "HostConfig": {}, "NetworkSettings": {}})
 
 
 def _by_tcp_port(ports: Mapping[str, Any] | None) -> dict[int, Any]:

@@ -61,7 +61,7 @@ async def take_over(
             and former_instance.name in ("", name)
         )
         if instance.key not in stored_values and (is_announced or drain_key(former_key) in stored_values):
-            containers.named_by_address.add((name, addresses[name]))
+            containers.site.named_by_address |= {(name, addresses[name])}
 
     wanted = [at_host(labels.instance, own_host) for labels in containers.desired()[0].values()]
     serving = {(instance.key, instance.address) for instance in wanted if instance.is_ready}

@@ -2,8 +2,6 @@
 
 Docker's summary (State.Health.Status) is not enough. It stays "starting" while probes fail during the start period, and
 it is "unhealthy" from a pause until the next probe passes. Docker sends an event only if a probe changes the summary.
-
-Invariant: a failure counts only if the application was already listening when the probe began (listeners.py).
 """
 
 from __future__ import annotations
@@ -11,74 +9,60 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from datetime import datetime
-from enum import Enum
+from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from kvstore.services.readiness.checks.probe import CheckTarget
-from kvstore.shared.instance import State
-
 DEFAULT_RETRIES = 3
-START_PROBE_S = 2.0
-"""Podman begins its first probe within this many seconds of a container's start."""
-
-
-class AwaitedListener(NamedTuple):
-    """A port on which one run of a container has not been seen to listen yet."""
-
-    container_id: str
-    started_at: datetime
-    address: str
-    target: CheckTarget
+DEFAULT_INTERVAL_S = 30.0
 
 
 class Verdict(Enum):
-    """What the HEALTHCHECK has shown since the container started, with the instance's state and the reason for it."""
+    """What all results of the HEALTHCHECK have shown since the container started."""
 
-    HEALTHY = State.READY, ""  # also if there is no HEALTHCHECK
-    NO_RESULT = State.STARTING, "the container's HEALTHCHECK has not passed yet"
-    ONLY_FAILURES = State.STARTING, "the container's HEALTHCHECK has failed, and has not passed yet"
-    UNHEALTHY = State.FAILED, "the container's HEALTHCHECK fails"
-
-    def __init__(self, state: State, reason: str) -> None:
-        self.state, self.reason = state, reason
+    HEALTHY = auto()  # also if there is no HEALTHCHECK
+    NO_RESULT = auto()
+    ONLY_FAILURES = auto()
+    UNHEALTHY = auto()
 
 
-EVENT_VERDICTS = {"healthy": Verdict.HEALTHY, "unhealthy": Verdict.UNHEALTHY}
-"""The verdicts that a health_status event proves, because only a probe causes the event."""
+class Health(NamedTuple):
+    """The state of a HEALTHCHECK. Further passing probes leave it unchanged."""
+
+    verdict: Verdict = Verdict.HEALTHY
+    may_change_silently: bool = False  # whether a probe can change the verdict without an event
+    failed_at: float = math.inf  # the Unix time at which the latest probe began, if it has failed
 
 
-def read_verdict(document: Mapping[str, Any]) -> Verdict:
-    """Returns the verdict for a container's description."""
-    health = _health(document)
+def interval_s(document: Mapping[str, Any]) -> float:
+    """Returns the regular time between the probes of a container."""
+    return _setting(document, "Interval") / 1e9 or DEFAULT_INTERVAL_S
+
+
+def read_health(document: Mapping[str, Any]) -> Health:
+    """Parses the health in a container's description."""
+    health = document["State"].get("Health") or {}
     if health.get("Status") not in ("starting", "unhealthy"):
-        return Verdict.HEALTHY
-    retries = (document["Config"].get("Healthcheck") or {}).get("Retries") or DEFAULT_RETRIES
-    if health.get("FailingStreak", 0) >= retries:
-        return Verdict.UNHEALTHY
+        return Health()
+    retries, log = _setting(document, "Retries") or DEFAULT_RETRIES, health.get("Log") or ()
     # The log also has results from before the container's last start.
-    exit_codes = [
-        result["ExitCode"]
-        for result in health.get("Log") or ()
-        if datetime.fromisoformat(result["Start"]) >= datetime.fromisoformat(document["State"]["StartedAt"])
-    ]
-    if 0 in exit_codes[-retries:]:
-        return Verdict.HEALTHY
-    return Verdict.ONLY_FAILURES if exit_codes else Verdict.NO_RESULT
+    started_at = unix_time(document["State"].get("StartedAt"))
+    exit_codes = [result["ExitCode"] for result in log if unix_time(result["Start"]) >= started_at]
+    if health.get("FailingStreak", 0) >= retries:
+        verdict = Verdict.UNHEALTHY
+    elif 0 in exit_codes[-retries:] or not exit_codes:
+        return Health(Verdict.HEALTHY if exit_codes else Verdict.NO_RESULT, may_change_silently=True)
+    else:
+        verdict = Verdict.ONLY_FAILURES
+    is_silent = health["Status"] == "starting" or verdict is not Verdict.UNHEALTHY
+    if not log or not log[-1]["ExitCode"]:
+        return Health(verdict, is_silent)
+    return Health(verdict, is_silent, unix_time(log[-1]["Start"]))
 
 
-def last_failure_at(document: Mapping[str, Any]) -> float:
-    """Returns the Unix time at which the latest probe began if it has failed, and otherwise math.inf."""
-    results = _health(document).get("Log")
-    if not results or not results[-1]["ExitCode"]:
-        return math.inf
-    return datetime.fromisoformat(results[-1]["Start"]).timestamp()
+def unix_time(text: str | None) -> float:
+    """Parses one of the engine's timestamps. Returns 0 if the timestamp is missing."""
+    return datetime.fromisoformat(text).timestamp() if text else 0.0
 
 
-def may_change_silently(document: Mapping[str, Any]) -> bool:
-    """Returns whether a probe can change the container's verdict without changing the summary."""
-    summary, verdict = _health(document).get("Status"), read_verdict(document)
-    return verdict is not Verdict.UNHEALTHY if summary == "unhealthy" else summary == "starting"
-
-
-def _health(document: Mapping[str, Any]) -> Mapping[str, Any]:
-    return document["State"].get("Health") or {}
+def _setting(document: Mapping[str, Any], name: str) -> int:
+    return (document["Config"].get("Healthcheck") or {}).get(name) or 0

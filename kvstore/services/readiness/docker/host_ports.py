@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvstore.services.readiness.docker.address import ALL_ADDRESSES, Site
-from kvstore.services.readiness.docker.description import Container
-from kvstore.services.readiness.docker.labels import read_identity, service_prefixes
+from kvstore.services.readiness.docker.description import Container, Phase
 
 
 def port_conflict(site: Site, container: Container, prefix: str, containers: Iterable[Container]) -> str:
@@ -26,15 +25,16 @@ def port_conflict(site: Site, container: Container, prefix: str, containers: Ite
         # A stopping or paused container may still listen, which is harmless only to a replica.
         return not other.exclusion and any(
             _port(other, other_prefix) == port
-            and (
-                other.state is not None
-                or read_identity(other.labels, other_prefix) != read_identity(container.labels, prefix)
-            )
-            for other_prefix in service_prefixes(other.labels)
+            and (other.phase is Phase.RUNNING or identity != container.services[prefix])
+            for other_prefix, identity in other.services.items()
         )
 
     holder = min(
-        (other for other in containers if other.has_process and has_port(other)),
+        (
+            other
+            for other in containers
+            if other.phase not in (Phase.EXITED, Phase.RESTARTING) and has_port(other)
+        ),
         key=lambda other: (other.shares_host, other.started_at, other.created, other.id),
         default=container,
     )

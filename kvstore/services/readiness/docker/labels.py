@@ -78,6 +78,7 @@ class Labels(NamedTuple):
     target: CheckTarget = AS_ANNOUNCED
     origin: Origin = Origin()
     needs_engine: bool = False  # whether only the engine can tell that Docker has reused the address
+    objection: str = ""  # see Site.objection()
 
     @property
     def listings(self) -> list[Listing]:
@@ -213,12 +214,6 @@ def read_identity(labels: Mapping[str, str], prefix: str) -> Instance | None:
             {name: labels[name] for name in (SERVICE, prefix + "route") if name in labels}, prefix
         ).instance
     return None
-
-
-def routes_of(labels: Mapping[str, str]) -> list[str]:
-    """Returns the routes of all services of a container, except those in invalid labels."""
-    identities = (read_identity(labels, prefix) for prefix in service_prefixes(labels))
-    return [route for identity in identities if identity for route in identity.routes]
 
 
 def unknown_label_lines(labels: Mapping[str, str]) -> list[str]:

@@ -8,8 +8,7 @@ from collections.abc import Callable
 
 from kvstore.services.readiness.checks.forwarded_probe import ROOTLESS_RETRY_S, is_guess
 from kvstore.services.readiness.checks.probes import make_network_probe
-from kvstore.services.readiness.docker.containers import Containers
-from kvstore.services.readiness.docker.healthcheck import AwaitedListener
+from kvstore.services.readiness.docker.containers import AwaitedListener, Containers
 from kvstore.shared.backoff import Backoff
 
 FIRST_RETRY_S, MAX_RETRY_S = 0.02, 0.2

@@ -10,19 +10,14 @@ from typing import Any
 
 from kvstore.services.readiness.announcer import Plan, validate
 from kvstore.services.readiness.checks.forwarded_probe import is_guess
-from kvstore.services.readiness.checks.probe import InvalidCheck
+from kvstore.services.readiness.checks.probe import Failure, InvalidCheck
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers, subject_of
 from kvstore.services.readiness.docker.description import Container
-from kvstore.services.readiness.docker.labels import (
-    PREFIX,
-    Labels,
-    opt_out,
-    read_identity,
-    routes_of,
-    service_prefixes,
-)
+from kvstore.services.readiness.docker.judgment import judge, may_be_intended
+from kvstore.services.readiness.docker.labels import PREFIX, Labels, opt_out
 from kvstore.services.readiness.docker.lineage import Listing
+from kvstore.services.readiness.docker.record import Record
 from kvstore.shared.instance import State
 
 ONLY_HOST_TTL_MS = 60_000
@@ -48,17 +43,24 @@ class ContainerPlans:
         self._make_plan = make_plan
         self._logged_lines: set[str] = set()
         self._desired: dict[bytes, Labels] = {}
+        self._plans: dict[tuple[Labels, bool], Plan] = {}  # the latest plans, by the arguments of _plan()
         self._problems: dict[str, str] = {}
         self._warnings: dict[str, list[str]] = {}
 
     def __call__(self) -> dict[bytes, Plan]:
         self._desired, self._problems = self._containers.desired()
         plans = {instance.key: self._make_plan(instance, "") for instance in self._containers.rejected()}
-        plans |= {key: self._plan(labels) for key, labels in self._desired.items()}
+        previous, self._plans, is_only_host = self._plans, {}, self._containers.site.is_only_host
+        for key, labels in self._desired.items():
+            inputs = labels, is_only_host
+            plan = plans[key] = self._plans[inputs] = previous.get(inputs) or self._plan(*inputs)
+            if labels.check and not plan.check:
+                self._problems[subject_of(labels.instance.name, labels.prefix)] = plan.instance.answer
         for key in self._containers.take_resumed() & plans.keys():
             plans[key] = replace(plans[key], was_ready=True)
-        self._warnings = self._containers.unknown_labels()
-        self._explain_undeclared()
+        self._warnings = {
+            each.container.name: self._review(each.container) for each in self._containers.running()
+        }
         self._warn_of_shared_traffic()
         self._warn_of_shared_ports()
         lines = [
@@ -77,37 +79,34 @@ class ContainerPlans:
         """The routes of the containers in the latest plans, oldest container first."""
         return [listing for labels in self._desired.values() for listing in labels.listings]
 
-    def details(self, problem_of: Callable[[bytes], str]) -> dict[str, Any]:
+    def details(self, problem_of: Callable[[bytes], tuple[str, Failure | None]]) -> dict[str, Any]:
         """Returns the state of the containers for `kvctl status`. `problem_of` returns why the instance with a key gets
-        no traffic.
+        no traffic, and how its check has failed.
 
         "containers" has an entry for each service of a container about which there is something to say. An entry's
         "absence" is a problem only while the site is not served. "ready" has the routes of the other containers.
         "program" is the engine's command.
         """
         site = self._containers.site
-        running = {container.name: container for container in self._containers.running()}
-        problems = {
-            subject_of(labels.instance.name, labels.prefix): _with_remedy(text, labels, container, site)
-            for key, labels in self._desired.items()
-            if (container := running.get(labels.instance.name)) and (text := problem_of(key))
-        }
+        running = {record.container.name: record.container for record in self._containers.running()}
+        problems, unverified = {}, set()
+        for key, labels in self._desired.items():
+            name, prefix = labels.instance.name, labels.prefix
+            text, failure = problem_of(key)
+            if text and name in running:
+                problems[subject_of(name, prefix)] = _with_remedy(text, failure, labels, running[name], site)
+            elif _is_unverified(labels, site):
+                unverified.add((name, prefix))
         problems |= self._problems
-        unverified = {
-            (labels.instance.name, labels.prefix)
-            for labels in self._desired.values()
-            if _is_unverified(labels, site)
-        }
         entries: list[dict[str, Any]] = []
         ready: dict[str, list[str]] = defaultdict(list)
         for name, container in running.items():
-            for prefix in service_prefixes(container.labels) or [PREFIX]:
+            for prefix, identity in container.services.items() or [(PREFIX, None)]:
                 problem, warnings = problems.pop(subject_of(name, prefix), ""), self._warnings.get(name, [])
                 if container.exclusion and problem:  # Such a container needs no remedy.
                     problem, warnings = "", [f"not announced: {container.exclusion}"]
                 if not problem and (name, prefix) in unverified:
                     warnings = [*warnings, UNVERIFIED.format(prefix=prefix)]
-                identity = read_identity(container.labels, prefix)
                 routes = list(identity.routes) if identity else []
                 if not (problem or warnings):
                     ready[name] += routes
@@ -115,14 +114,25 @@ class ContainerPlans:
                     entries.append(entry)
         # The remaining problems belong to containers that the engine has not described.
         entries += [_entry(name, [], problem, []) for name, problem in problems.items()]
-        for container, outage in self._containers.outages()[:OUTAGES_MAX]:
-            reason = "; ".join([*self._containers.port_conflicts(container.id), outage.reason])
-            entry = _entry(container.name, routes_of(container.labels), "", [])
-            entries.append(entry | {"absence" if outage.may_be_intended else "problem": reason})
+        entries += map(self._outage, self._containers.outages()[:OUTAGES_MAX])
         entries.sort(key=lambda entry: entry["name"])
-        return {"containers": entries, "ready": ready, "program": site.program}
+        return {"containers": entries, "ready": ready, "program": site.habits.program}
 
-    def _plan(self, labels: Labels) -> Plan:
+    def _outage(self, record: Record) -> dict[str, Any]:
+        container, program = record.container, self._containers.site.habits.program
+        cause, name = judge(record, self._containers.now), container.name
+        names = {
+            "name": name,
+            "program": program,
+            "engine": program.title(),
+            "logs": f"`{program} logs {name}`",
+        }
+        reason = cause.reason.format(**names, status=container.exit_code, error=container.start_error)
+        reason = "; ".join([*self._containers.port_conflicts(container, container.services), reason])
+        kind = "absence" if may_be_intended(record, cause) else "problem"
+        return _entry(name, container.routes, "", []) | {kind: reason}
+
+    def _plan(self, labels: Labels, is_only_host: bool) -> Plan:
         instance = labels.instance
         plan = self._make_plan(instance, labels.check)
         plan = replace(
@@ -133,35 +143,36 @@ class ContainerPlans:
                 plan.policy, interval_s=labels.check_interval_s or plan.policy.interval_s, retry_s=RETRY_S
             ),
         )
-        if self._containers.site.is_only_host and not labels.needs_engine:
+        if is_only_host and not labels.needs_engine:
             plan = replace(plan, ttl_ms=ONLY_HOST_TTL_MS, grace_ms=ONLY_HOST_TTL_MS)
         try:
             validate(plan)
         except InvalidCheck as error:
-            reason = self._problems[subject_of(instance.name, labels.prefix)] = f"{labels.prefix}{error}"
+            reason = f"{labels.prefix}{error}"
             return replace(plan, check="", instance=replace(instance, state=State.FAILED, answer=reason))
         return plan
 
-    def _explain_undeclared(self) -> None:
-        """Reports the containers whose labels declare no service. An empty label may be deliberate, or the result of an
-        unset variable, so it is only a warning."""
-        for container in self._containers.running():
-            if service_prefixes(container.labels):
-                continue
+    def _review(self, container: Container) -> list[str]:
+        """Returns the warnings about a container's labels, and records a problem if they declare no service. An empty
+        label may be deliberate, or the result of an unset variable, so it is only a warning."""
+        if not container.services:
             if label := opt_out(container.labels):
-                self._warnings[container.name] = [f"not announced: the label {label} is empty"]
-            else:
-                self._problems[container.name] = container.exclusion or (
-                    "its labels declare no service: set kvstore.route or kvstore.service, or exclude the container "
-                    "with an empty kvstore.service"
-                )
+                return [f"not announced: the label {label} is empty"]
+            self._problems[container.name] = container.exclusion or (
+                "its labels declare no service: set kvstore.route or kvstore.service, or exclude the container "
+                "with an empty kvstore.service"
+            )
+        return list(container.label_warnings)
 
     def _warn_of_shared_ports(self) -> None:
         announced = {labels.instance.name for labels in self._desired.values()}
-        for container in self._containers.running():
-            if container.name in announced:
-                for conflict in self._containers.port_conflicts(container.id):
-                    self._warn(container.name, f"{conflict}; unless that is intended, use another port")
+        for container in (
+            each.container for each in self._containers.running() if each.container.name in announced
+        ):
+            for conflict in self._containers.port_conflicts(container, container.services):
+                self._warnings[container.name].append(
+                    f"{conflict}; unless that is intended, use another port"
+                )
 
     def _warn_of_shared_traffic(self) -> None:
         """Warns about each container that shares the requests of a route with another Compose project."""
@@ -169,26 +180,16 @@ class ContainerPlans:
         services = {labels.instance.service for labels in self._desired.values()}
         claims = [claim for service in services for claim in self._containers.claims_of(service)]
         projects: dict[tuple[str, str], set[str]] = defaultdict(set)
-        for listing in (
-            *self.listed,
-            *(claim for claim in claims if claim.origin.host not in ("", own_host)),
-        ):
+        for listing in self.listed + [claim for claim in claims if claim.origin.host not in ("", own_host)]:
             projects[listing.service, listing.route].add(listing.origin.project)
         for labels in self._desired.values():
             service, project = labels.instance.service, labels.origin.project
-            others = {other for route in labels.instance.routes for other in projects[service, route]} - {
-                "",
-                project,
-            }
-            if project and others:
-                self._warn(
-                    labels.instance.name,
+            others = {other for route in labels.instance.routes for other in projects[service, route]}
+            if project and (others := others - {"", project}):
+                self._warnings[labels.instance.name].append(
                     f"it shares the requests of the service {service} with another Compose project "
                     f"({', '.join(sorted(others))}); unless that is intended, give each project its own routes",
                 )
-
-    def _warn(self, name: str, text: str) -> None:
-        self._warnings.setdefault(name, []).append(text)
 
 
 def _entry(name: str, routes: list[str], problem: str, warnings: list[str]) -> dict[str, Any]:
@@ -202,16 +203,16 @@ def _is_unverified(labels: Labels, site: Site) -> bool:
     return labels.check.partition(":")[0] == "tcp" and is_guess(labels.target)
 
 
-def _with_remedy(problem: str, labels: Labels, container: Container, site: Site) -> str:
+def _with_remedy(text: str, kind: Failure | None, labels: Labels, container: Container, site: Site) -> str:
     """Adds the likely remedy to the reason why a running container is not ready."""
     if count := container.restart_count:
-        logs = f"`{site.program} logs {container.name}`"
-        return f"{problem}; {site.program.title()} has restarted it (restarts: {count}): see {logs}"
-    if site.is_rootless and "unreachable" in problem and not container.published:
-        return f"{problem}; {site.publishing_advice(container, labels)}"
-    if "nothing listens" not in problem:
-        return problem
+        logs = f"`{site.habits.program} logs {container.name}`"
+        return f"{text}; {site.habits.program.title()} has restarted it (restarts: {count}): see {logs}"
+    if site.is_rootless and kind is Failure.UNREACHABLE and not container.published:
+        return f"{text}; {site.publishing_advice(container, labels)}"
+    if kind is not Failure.NO_LISTENER:
+        return text
     return (
-        f"{problem}; set the label {labels.prefix}port to the application's port, and make the application listen "
+        f"{text}; set the label {labels.prefix}port to the application's port, and make the application listen "
         "on 0.0.0.0"
     )

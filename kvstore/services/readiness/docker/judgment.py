@@ -1,0 +1,85 @@
+"""Decides whether a container is ready, starting, failed or gone, as the table in container-labels.md does. Pure."""
+
+from __future__ import annotations
+
+from enum import Enum
+
+from kvstore.services.readiness.docker.description import Container, Phase
+from kvstore.services.readiness.docker.habits import STOP_STATUSES
+from kvstore.services.readiness.docker.healthcheck import Verdict
+from kvstore.services.readiness.docker.labels import Labels
+from kvstore.services.readiness.docker.record import Record
+from kvstore.shared.instance import State
+
+PROMPT_HEALTHCHECK_S = 5.0
+"""A site waits for a HEALTHCHECK with at most this interval, because the proxy can hold requests for that long."""
+GONE = None
+
+
+class Cause(Enum):
+    """Why a container's instances have a state, or are GONE. A ready instance must still pass the announcer's check."""
+
+    HEALTHY = State.READY, ""
+    CHECK_DECIDES = State.READY, "the check stands in for the HEALTHCHECK"
+    NO_RESULT = State.STARTING, "the container's HEALTHCHECK has not passed yet"
+    ONLY_FAILURES = State.STARTING, "the container's HEALTHCHECK has failed, and has not passed yet"
+    UNHEALTHY = State.FAILED, "the container's HEALTHCHECK fails"
+    ENDED = GONE, ""  # as it was meant to
+    PAUSED = GONE, "it is paused: run `{program} unpause {name}`"
+    STOPPING = GONE, "it has received a stop signal; unless it is stopping, run `{program} restart {name}`"
+    RESTARTING = GONE, "it exited with status {status}, and {engine} is restarting it: see {logs}"
+    CANNOT_START = GONE, "{engine} cannot start it ({error}): start or remove it"
+    CRASHED = GONE, "it exited with status {status}: see {logs}, then start or remove it"
+
+    def __init__(self, state: State | None, reason: str) -> None:
+        self.state, self.reason = state, reason
+
+
+_INTERRUPTIONS = {
+    Phase.PAUSED: Cause.PAUSED,
+    Phase.STOPPING: Cause.STOPPING,
+    Phase.RESTARTING: Cause.RESTARTING,
+}
+
+
+def judge(record: Record, now: float, labels: Labels | None = None, has_replica: bool = False) -> Cause:
+    """Judges a container at a Unix time. Only with the `labels` of a service can its check stand in for the
+    HEALTHCHECK. `has_replica` tells whether that service has a healthy container on this host."""
+    container, verdict = record.container, record.container.health.verdict
+    if not record.is_running:
+        return _INTERRUPTIONS.get(container.phase) or _judge_exit(record)
+    if verdict is Verdict.HEALTHY:
+        return Cause.HEALTHY
+    if verdict is not Verdict.NO_RESULT and not record.has_failed_early:
+        return Cause.UNHEALTHY if verdict is Verdict.UNHEALTHY else Cause.ONLY_FAILURES
+    if labels is None or not can_stand_in(container, labels):
+        return Cause.NO_RESULT
+    if labels.prefix + "check" in container.labels:
+        return Cause.CHECK_DECIDES
+    return Cause.NO_RESULT if has_replica else Cause.CHECK_DECIDES
+
+
+def can_stand_in(container: Container, labels: Labels) -> bool:
+    """Returns whether a service's check may ever decide while the container's HEALTHCHECK has no result."""
+    is_tcp = labels.check.partition(":")[0] == "tcp"
+    if not labels.check or (is_tcp and labels.target.is_forwarded and labels.target.forwarding is None):
+        return False
+    # The HEALTHCHECK knows more than the default check, so it is skipped only if waiting would leave a site down.
+    is_urgent = bool(labels.instance.routes) and container.healthcheck_interval_s > PROMPT_HEALTHCHECK_S
+    return is_urgent or labels.prefix + "check" in container.labels
+
+
+def may_be_intended(record: Record, cause: Cause) -> bool:
+    """Returns whether a container that is gone is a problem only while its site is not served."""
+    if cause is Cause.CANNOT_START:
+        return not record.container.always_restarts
+    return cause is Cause.STOPPING or (cause is Cause.CRASHED and record.run.was_stopped is None)
+
+
+def _judge_exit(record: Record) -> Cause:
+    container, was_stopped = record.container, record.run.was_stopped
+    if container.start_error:
+        return Cause.CANNOT_START
+    if was_stopped is None:
+        was_stopped = container.always_restarts or container.exit_code in STOP_STATUSES
+    return Cause.ENDED if was_stopped or container.exit_code == 0 else Cause.CRASHED
