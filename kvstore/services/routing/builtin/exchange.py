@@ -145,9 +145,8 @@ class Exchange:
         Raises UpstreamFailed and RequestFailed.
         """
         self.instance_id = upstream.instance.id
-        connection = upstream.pool.take_private(self._client) or upstream.pool.take(
-            self.request.method in IDEMPOTENT_METHODS and not self._is_streamed
-        )
+        is_repeatable = self.request.method in IDEMPOTENT_METHODS and not self._is_streamed
+        connection = upstream.pool.take_private(self._client) or upstream.pool.take(is_repeatable)
         if connection is not None:
             try:
                 return await self._forward(upstream, connection, on_status)
@@ -165,7 +164,16 @@ class Exchange:
             _check_descriptors()
             text = f"cannot connect to {upstream.instance.address}: {_error_text(cause)}"
             raise UpstreamFailed(Fault.CONNECT_FAILED, text) from cause
+        is_vacant = upstream.is_vacant()
+        # A repeatable request can afford one reset, so it does not wait: the application may have returned.
+        if is_vacant and (self.reset_count > 0 or not is_repeatable):
+            if await upstream.is_refused_late(connection):
+                text = f"nothing listens behind the published port {upstream.instance.address}"
+                raise UpstreamFailed(Fault.CONNECT_FAILED, text)
+            is_vacant = False
         await self._forward(upstream, connection, on_status)
+        if is_vacant:
+            upstream.end_vacancy()
 
     async def _forward(
         self, upstream: Upstream, instance: InstanceConnection, on_status: Callable[[int], None]

@@ -314,10 +314,12 @@ class ServiceProxy:
             await exchange.forward(upstream, on_status, may_wait)
         except UpstreamFailed as error:
             upstream.faults[error.fault] += 1
-            is_connected = error.fault is not Fault.CONNECT_FAILED
+            is_connected = error.fault is not Fault.CONNECT_FAILED and not upstream.is_vacant()
             # A late failure must not eject a successor with the same ID.
             if upstream.is_listed_as_ready() and upstream.instance.since_ms == instance.since_ms:
                 self._record_failure(upstream, f"{error.fault}: {error}", is_connected)
+                if error.fault is Fault.RESET:
+                    upstream.probe_forwarder()
             raise
         finally:
             upstream.end_request()

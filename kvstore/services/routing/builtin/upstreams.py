@@ -3,12 +3,19 @@
 When an instance is removed from its service, its requests in progress finish, and then its pool is closed. An instance
 that returns at another address gets a new pool. Websockets to an instance that drains or has left stay open for
 Timeouts.drain_s, and are then closed.
+
+A container without a known interface may be behind a port forwarder, which accepts every connection and closes it if
+the application refuses. Once a request has been sent, that looks like a crash. A broken request therefore starts a
+probe, which sends nothing. Only if the probe's connection is closed too does the forwarder count as *vacant*, and only
+then do requests wait for a refusal before they are sent.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -23,6 +30,8 @@ from kvstore.shared.system.own_ports import OwnPorts
 
 LOOP_DETECTED: Final = 508
 FORWARDING_S: Final = 0.5  # how long a rootless engine's port forwarder may take to pass on a refusal
+VACANT_S: Final = 30.0
+"""The seconds for which a probe's finding holds, unless the application returns. This outlasts a restart."""
 _IS_PROXY: Final = "the proxy itself listens on this address"
 
 log = logging.getLogger(__name__)
@@ -54,6 +63,9 @@ class Upstream(Candidate):
         )
         self._is_retired = False
         self._drain_timer: asyncio.TimerHandle | None = None
+        self._probe: asyncio.Task[bool] | None = None
+        self._vacant_until = 0.0
+        self._vacant_instance: Instance | None = None  # the record for which the probe's finding holds
         self.pool = Pool(instance.address, timeouts.connect_s)
 
     def is_listed_as_ready(self) -> bool:
@@ -92,22 +104,58 @@ class Upstream(Candidate):
             connection.abort()
         raise ConnectionRefusedError("the address may no longer belong to the container")
 
+    def is_vacant(self) -> bool:
+        """Returns whether the address was last seen to be a port forwarder with nothing behind it."""
+        vacant = self._vacant_instance
+        return (
+            vacant is not None
+            and vacant.since_ms == self.instance.since_ms
+            and time.monotonic() < self._vacant_until
+        )
+
+    def end_vacancy(self) -> None:
+        self._vacant_instance = None
+
+    def probe_forwarder(self) -> None:
+        """Finds out in the background whether a vacant forwarder explains a broken request."""
+        if self._may_be_forwarded() and (self._probe is None or self._probe.done()):
+            self._probe = asyncio.create_task(self.accepts_connections())
+
+    def _may_be_forwarded(self) -> bool:
+        guard = self.instance.guard
+        return guard is not None and not guard.interface
+
     async def accepts_connections(self) -> bool:
-        """Returns whether the application still listens. A container without a known interface may be behind a port
-        forwarder, which accepts every connection and closes it if the application refuses."""
+        """Returns whether the application still listens, and records a vacant forwarder."""
+        instance = self.instance
         try:
             connection = await self.connect()
         except OSError:
             return False
-        guard = self.instance.guard
-        is_listening = True
+        if self._may_be_forwarded() and await self.is_refused_late(connection):
+            if not connection.has_response():
+                self._vacant_instance, self._vacant_until = instance, time.monotonic() + VACANT_S
+            return False
+        connection.abort()
+        return True
+
+    async def is_refused_late(self, connection: InstanceConnection) -> bool:
+        """Waits up to FORWARDING_S on a new connection, without sending anything. Closes the connection and returns
+        True unless it is still usable and still belongs to the same ready instance."""
+        since_ms = self.instance.since_ms
+        connection.set_timeout(FORWARDING_S)
         try:
-            if guard is not None and not guard.interface:
-                await asyncio.sleep(FORWARDING_S)
-                is_listening = not connection.is_ended and self.is_listed_as_ready()
-        finally:
+            with contextlib.suppress(OSError):
+                await connection.receive()
+        except asyncio.CancelledError:
             connection.abort()
-        return is_listening
+            raise
+        is_current = self.is_listed_as_ready() and self.instance.since_ms == since_ms
+        if connection.is_ended or connection.has_response() or not is_current:
+            connection.abort()
+            return True
+        self.end_vacancy()
+        return False
 
     def end_request(self) -> None:
         self.in_flight_count -= 1
