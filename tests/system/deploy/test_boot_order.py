@@ -20,7 +20,7 @@ MANUAL = [
     (page.stem, text)
     for page in sorted(ROOT.glob("docs/**/*.md"))
     for text in page.read_text().split("```")[1::2]
-    if re.search(r"\[(Unit|Service|Timer)\]", text)
+    if re.search(r"\[(Unit|Service|Timer)\]", text) and "[Container]" not in text  # Debian 12 has no Quadlet.
 ]
 INSTALLED_AS = {
     "announce": ["api.service"],
@@ -111,6 +111,7 @@ def machine(tmp_path_factory):
 def test_no_unit_is_left_out():
     assert sorted(page for page, _ in MANUAL) == sorted(INSTALLED_AS)
     shipped = {path.name for path in (ROOT / "deploy/systemd").iterdir()} - {"kvstore.sysusers"}
+    shipped -= {"kvstore-up-stop.service", "libpod-scope.conf"}  # See test_shutdown_order.py.
     others = {"kvstore.service", "kvstore-up.service", "kvstore-backup.service", "kvstore-backup.timer"}
     assert shipped == others.union(CLIENTS.replace("@shop", "@").split())
 
