@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from kvstore.services.readiness.docker.habits import DOCKER, PODMAN
+from kvstore.services.readiness.docker.habits import DOCKER, PODMAN, read_habits
 from kvstore.services.readiness.docker.listeners import FIRST_RETRY_S, ListenerWatch
 from tests.support.depth import scaled
 from tests.support.fixtures.docker import document, healthcheck
@@ -57,6 +57,56 @@ def test_without_a_refused_connection_only_podmans_first_probe_is_ignored(is_pod
     host.engine.probe("a", passes=False)
     listen(host, was_refused=False)
     assert is_served(host) == expected
+
+
+DOCKER_28 = read_habits({"ApiVersion": "1.48"})
+
+
+@pytest.mark.parametrize("check", [{}, {"kvstore.check": "/"}])
+@pytest.mark.parametrize("next_passes", [True, False, None])
+@pytest.mark.parametrize(
+    ("habits", "seconds", "fails_at", "listens_at", "waits"),
+    [
+        (DOCKER, {"Interval": 6}, 60, 61, True),
+        (DOCKER, {"Interval": 10}, 10, 15, False),  # The held requests would expire before the probe.
+        (DOCKER, {"StartPeriod": 60}, 30, 31, False),
+        (DOCKER_28, {"StartPeriod": 60}, 5, 6, True),
+        (DOCKER_28, {"StartPeriod": 4}, 5, 6, False),
+        (DOCKER_28, {"StartPeriod": 60, "StartInterval": 20}, 20, 21, False),
+        (PODMAN, {"StartPeriod": 60, "StartInterval": 2}, 0, 1, False),
+        (PODMAN, {"Interval": 10}, 0, 1, False),
+        (PODMAN, {"Interval": 10}, 0, 4, True),
+        (PODMAN, {"Interval": 30}, 0, 25, False),
+    ],
+)
+def test_the_default_check_waits_for_a_probe_that_is_due_soon(
+    habits, seconds, fails_at, listens_at, waits, next_passes, check
+):
+    host, settings = DockerHost(), {name: value * 10**9 for name, value in seconds.items()}
+    host.containers.site.habits = habits
+    host.engine.start(document(labels={"kvstore.route": "a.example", **check}, healthcheck=settings))
+    host.engine.advance(fails_at)
+    host.engine.probe("a", passes=False)
+    host.engine.advance(listens_at - fails_at)
+    listen(host)
+    assert is_served(host) == (bool(check) or not waits)
+    host.engine.advance(11)
+    assert host.containers.advance(host.engine.now.timestamp()) == waits
+    if next_passes is not None:
+        host.engine.probe("a", next_passes)
+    assert is_served(host) == (next_passes is not False)
+
+
+@pytest.mark.parametrize("is_listening", [False, True])
+def test_a_result_that_has_not_been_polled_delays_only_a_site_that_is_not_served_yet(is_listening):
+    host = started()
+    assert is_served(host)
+    if is_listening:
+        listen(host)
+    host.engine.send("exec_die", "a")
+    assert is_served(host) == is_listening
+    host.engine.advance(4)
+    assert is_served(host)
 
 
 async def test_the_watch_notices_when_the_port_opens():

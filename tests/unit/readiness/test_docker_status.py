@@ -183,6 +183,68 @@ def test_a_restart_loop_is_also_reported_while_the_container_runs():
     assert "Docker has restarted it" in host.status(ROUTES, host.settle())["sites"][0]["problems"][0]
 
 
+def run_with_rm(host, name, **labels):
+    container = document(name, labels={"kvstore.service": "a", "kvstore.route": "a.example", **labels})
+    container["HostConfig"]["AutoRemove"] = True
+    host.engine.start(container)
+
+
+@pytest.mark.parametrize("is_inspected", [True, False])
+@pytest.mark.parametrize("unit", [{}, {"PODMAN_SYSTEMD_UNIT": "a.service"}])
+def test_a_crash_outlives_its_container_until_a_successor_runs(is_inspected, unit):
+    host = DockerHost()
+    for name in "xy":
+        run_with_rm(host, name, **unit)
+        if is_inspected:
+            host.settle()
+        host.engine.exit(name, 3)
+        host.engine.remove(name)
+        host.settle()
+        host.containers.apply_list({}, host.containers.last_version)
+        (problem,) = host.status(ROUTES, [])["sites"][0]["problems"]
+        assert problem.startswith(f"{name}: it exited with status 3")
+    after_expiry = host.status(RouteTable(), [])
+    assert "status 3" in str(after_expiry) and after_expiry["ok"] == (not unit)
+    run_with_rm(host, "z", **unit)
+    assert host.status(ROUTES, host.settle())["ok"] and len(host.containers.records) == 1
+
+
+def test_a_unit_that_may_have_been_stopped_fails_the_status_only_while_its_route_exists():
+    host = DockerHost()
+    run_with_rm(host, "a", PODMAN_SYSTEMD_UNIT="a.service")
+    host.settle()
+    host.engine.advance(60)
+    host.engine.exit("a", 1)
+    host.engine.remove("a")
+    assert not host.status(ROUTES, host.settle())["ok"] and host.status(RouteTable(), [])["ok"]
+
+
+@pytest.mark.parametrize("end", [("stop", 1), ("exit", 0), ("kill", 9)])
+def test_a_deliberate_end_with_rm_is_no_failure(end):
+    host = DockerHost()
+    run_with_rm(host, "a")
+    host.settle()
+    getattr(host.engine, end[0])("a", end[1])
+    host.engine.remove("a")
+    assert host.status(ROUTES, host.settle())["ok"] and not host.containers.records
+
+
+def test_only_a_changed_container_is_planned_again():
+    host = DockerHost()
+    host.engine.start(document("a"))
+    (before,) = host.settle()
+    host.engine.start(document("b", **labelled(service="b")))
+    assert host.settle()[0] is before
+    host.containers.advance(0)
+    host.containers.apply_description(
+        "a" * 64,
+        host.engine.describe("a" * 64),
+        host.containers.version("a" * 64),
+        interfaces={"front": "lo"},
+    )
+    assert not host.containers.advance(0)
+
+
 def test_a_stopping_replica_is_only_a_warning():
     host = DockerHost()
     for name in "xy":

@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from aiohttp import web
 
 from kvstore.client.threads.cancellation import stop
 from kvstore.services.readiness.docker import engine as engine_module
@@ -23,10 +24,13 @@ class Host:
     def __init__(self):
         self.podman, self.containers = PodmanEngine(), Containers(Site(name="host", guard=Guard(run="run")))
         self.history, self.paths, self.is_frozen = [""], [], False
+        self.failing = ()  # the endings of the URLs that get status 500
 
     async def handle(self, request):
         self.paths.append(request.path)
         await asyncio.sleep(60 if self.is_frozen else 0)
+        if request.path_qs.endswith(self.failing):
+            raise web.HTTPInternalServerError
         return await self.podman.handle(request)
 
     def record(self):
@@ -119,6 +123,42 @@ async def test_a_crash_is_an_outage_and_a_stop_is_not(host):
     host.podman.exit("b", 3)
     await host.until_ready("")
     assert [each.container.name for each in host.containers.outages()] == ["b"]
+
+
+@pytest.mark.parametrize(
+    "failing", [("all=1",), ("all=1", "/containers/json"), ("/networks", "/images/i/json")]
+)
+async def test_a_failing_request_takes_no_site_down(host, failing):
+    host.failing, host.paths = failing, []
+    await until(lambda: host.paths.count("/v1.41/networks") >= 2)
+    assert set(host.history) == {"ab"}
+    assert bool(host.engine.problem) == ("/containers/json" in failing)
+    host.podman.stop("a")
+    host.start("c")
+    host.podman.containers["c"]["Image"] = "i"
+    await host.until_ready("bc")
+
+
+async def test_neither_a_refresh_nor_a_reconnection_needs_info(host):
+    host.podman.locked_paths, host.paths = ("/info",), []
+    host.podman.lock()
+    await until(lambda: host.paths.count("/v1.41/networks") >= 2)
+    assert "/v1.41/info" not in host.paths
+    host.podman.set_down(True)
+    await host.until_ready("")
+    host.podman.set_down(False)
+    await host.until_ready("ab")
+
+
+async def test_missing_events_are_reported_until_one_arrives(host, monkeypatch):
+    monkeypatch.setattr(engine_module, "STABLE_S", 0)
+    assert not host.engine.warning
+    with monkeypatch.context() as muted:
+        muted.setattr(host.podman, "send", lambda *_: None)
+        host.start("c")
+    await until(lambda: "no event" in host.engine.warning)
+    host.start("d")
+    await until(lambda: not host.engine.warning)
 
 
 def test_a_stopping_container_has_not_exited():

@@ -146,6 +146,7 @@ def _valid(routes: Sequence[str]) -> Iterator[Route]:
 
 def _part(part: dict[str, Any]) -> Entry:
     entry = Entry(part["name"], part["state"], f"restarts: {part['restarts']}" if part["restarts"] else "")
+    entry.warnings += filter(None, [part["details"].get("warning")])
     if entry.state != "ready":
         entry.problems.append(
             part["problem"] or f"the {entry.name} is {entry.state}; if this lasts, see {LOG}"

@@ -9,9 +9,8 @@ import signal
 import socket
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
-from kvstore.client import ClientError
+from kvstore.client import Client, ClientError
 from kvstore.client.errors import PermissionDenied
 from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.announcer_pool import AnnouncerPool, announcing_many
@@ -30,9 +29,6 @@ from kvstore.services.readiness.retry_backoff import RetryBackoff
 from kvstore.shared.instance import ROOT
 from kvstore.shared.system import local_instances, sd_notify
 from kvstore.shared.system.heartbeat import Heartbeat
-
-if TYPE_CHECKING:
-    from kvstore.client import Client
 
 STORE_WAIT_S = 2.0
 """The seconds after which a starting announcer offers the containers to this host's proxy without the store."""
@@ -108,7 +104,9 @@ async def _follow(
     contact = StoreContact(pool, needs_all_services=containers.site.is_supervised)
     heartbeat = Heartbeat(
         lambda: engine.problem or (contact.problem if sd_notify.watchdog_s() else ""),
-        lambda: plans.details(lambda key: (pool.problem(key), pool.failure(key))),
+        lambda: (
+            plans.details(lambda key: (pool.problem(key), pool.failure(key))) | {"warning": engine.warning}
+        ),
     )
     async with asyncio.TaskGroup() as group:
         listeners = ListenerWatch(containers, announce, group)

@@ -22,9 +22,9 @@ from kvstore.services.readiness.checks.probe import CheckTarget
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.checking import with_check
 from kvstore.services.readiness.docker.description import Container, Phase, read_container, sketch
-from kvstore.services.readiness.docker.habits import read_event
+from kvstore.services.readiness.docker.habits import STOP_STATUSES, read_event
 from kvstore.services.readiness.docker.host_ports import port_conflict
-from kvstore.services.readiness.docker.judgment import Cause, can_stand_in, judge
+from kvstore.services.readiness.docker.judgment import Cause, can_stand_in, judge, probe_deadline
 from kvstore.services.readiness.docker.labels import (
     PREFIX,
     InvalidLabel,
@@ -41,6 +41,7 @@ from kvstore.shared.instance import Instance, InvalidInstance, State, at_host, c
 RECORDED_EVENTS = {"start", "unpause", "restart", "rename", "update", "kill", "health_status"}
 RECORDED_EVENTS |= {*PHASE_AFTER, *HEALTH_AFTER}
 PROBE_POLL_S = 2.0  # how long a container is polled after an event that precedes a probe's result
+OUTAGES_MAX = 100  # The details for `kvctl status` must fit into one datagram.
 NO_ADDRESS = "unknown.invalid:1"  # An instance needs an address. This one never resolves (RFC 6761).
 UNCONFIRMED = "the engine does not confirm the container's address: check that the engine is running"
 
@@ -86,15 +87,16 @@ class Containers:
         found = (
             record
             for record in self.records.values()
-            if not record.is_running and record.is_described
+            if not record.is_running and (record.is_described or record.is_removed)
             if record.container.services and not record.container.exclusion
             if judge(record, self.now) is not Cause.ENDED
         )
-        return sorted(found, key=lambda record: record.container.started_at, reverse=True)
+        return sorted(found, key=lambda record: record.container.started_at, reverse=True)[:OUTAGES_MAX]
 
     def advance(self, now: float) -> bool:
         """Sets the Unix time, and returns whether desired() may have changed since the last call."""
-        has_changed, self._has_changed, self.now = self._has_changed, False, now
+        is_overdue = any(self.now < probe_deadline(each) <= now for each in self.records.values())
+        has_changed, self._has_changed, self.now = self._has_changed or is_overdue, False, now
         return has_changed
 
     def take_resumed(self) -> set[bytes]:
@@ -144,19 +146,22 @@ class Containers:
         container_id, action = event.container_id, event.action
         affected = [container_id] if action == "network" else []
         if action in ("network", "start", "die"):
-            affected += [
-                key for key, each in self.records.items() if each.container.network_of == container_id
-            ]
+            affected += [key for key, one in self.records.items() if one.container.network_of == container_id]
         for key in affected:
-            self._touch(key, {}).is_readdressed = True
-        if event.precedes_result and container_id in self.records:
-            self.records[container_id].run.poll_until = self.now + PROBE_POLL_S
+            self._touch(key).is_readdressed = True
+        if (record := self.records.get(container_id)) and event.precedes_result:
+            record.run.poll_until = self.now + PROBE_POLL_S
+        may_be_probe = event.precedes_result or action.startswith("exec_")
+        if may_be_probe and record and record.run.listening_since is None:
+            record.run.probed_at = self.now
+            self._has_changed |= self.now < probe_deadline(record)
         if action == "destroy":
+            self._touch(container_id)  # A pending description must not revive a record that is kept.
             self._remove(container_id)
-        elif action in RECORDED_EVENTS and (container_id in self.records or is_labeled(event.attributes)):
-            record = self._touch(container_id, event.attributes)
+        elif action in RECORDED_EVENTS and (record or is_labeled(event.attributes)):
+            record = self._touch(container_id)
             previous = record.container
-            record.apply_event(event)
+            record.apply_event(event, self.now)
             self._has_changed |= record.container is not previous or action == "start"
             if not (action in HEALTH_AFTER and record.is_running):
                 affected.append(container_id)
@@ -182,10 +187,10 @@ class Containers:
         if document is None:
             self._remove(container_id)
             return True
-        record = self.records.get(container_id) or self._touch(container_id, {})
+        record = self.records.get(container_id) or self._touch(container_id)
         previous = record.container if record.is_confirmed else None
         try:
-            container = read_container(document, network, image)
+            container = read_container(document, network, image, self.site.habits)
         except ValueError as error:
             record.container, record.is_described, record.error = sketch(container_id, {}), False, str(error)
         else:
@@ -193,7 +198,9 @@ class Containers:
                 self._remove(container_id)
                 return True
             record.apply_description(replace(container, interfaces=interfaces or {}))
-        self._has_changed |= record.container is not previous
+        if record.container is not previous:
+            self._has_changed = True
+            self._forget_crashes()
         return True
 
     def apply_list(self, has_exited: Mapping[str, bool], version: int) -> list[str]:
@@ -204,10 +211,10 @@ class Containers:
             record.may_lack_events = True
             if has_exited.get(key) and record.is_described and record.container.phase is Phase.EXITED:
                 unchanged.add(key)
-            elif has_exited.get(key, True) and record.version <= version:
+            elif has_exited.get(key, True) and record.version <= version and not record.is_removed:
                 self._remove(key)
         for key in has_exited:
-            (self.records.get(key) or self._touch(key, {})).is_listed_as_exited = has_exited[key]
+            (self.records.get(key) or self._touch(key)).is_listed_as_exited = has_exited[key]
         return sorted((key for key in has_exited if key not in unchanged), key=has_exited.__getitem__)
 
     def desired(self) -> tuple[dict[bytes, Labels], dict[str, str]]:
@@ -285,9 +292,7 @@ class Containers:
             for prefix in record.container.services:
                 if (key := (prefix, self._service(record.container, prefix))) not in record.drafts:
                     try:
-                        record.drafts[key] = record.container.exclusion or self._draft(
-                            record.container, prefix
-                        )
+                        record.drafts[key] = self._draft(record.container, prefix)
                     except (InvalidLabel, InvalidInstance) as error:
                         record.drafts[key] = str(error)
                 yield record, prefix, record.drafts[key]
@@ -305,11 +310,9 @@ class Containers:
             return
         listed: dict[str, dict[str, set[str]]] = {}
         for container in (record.container for record in self.running() if not record.container.exclusion):
-            for each in container.services.values():
-                if each and each.routes:
-                    listed.setdefault(each.service, {}).setdefault(container.project, set()).update(
-                        each.routes
-                    )
+            for identity in (each for each in container.services.values() if each and each.routes):
+                by_project = listed.setdefault(identity.service, {})
+                by_project.setdefault(container.project, set()).update(identity.routes)
         self._services = {
             name: services_by_project(
                 name, routes, self._services.get(name, {}), self.claims_of, self.site.name
@@ -329,6 +332,8 @@ class Containers:
         return replace(instance, host=self.site.name, name=name, listed_routes_only=True)
 
     def _draft(self, container: Container, prefix: str) -> Labels:
+        if container.exclusion:
+            raise InvalidLabel(container.exclusion)
         labels = read_labels(container.labels, prefix)
         address, guard = self.site.address_of(container, labels), self.site.guard_of(container, labels)
         labels = with_check(self.site, container, labels, address)
@@ -343,13 +348,32 @@ class Containers:
             objection=self.site.objection(container, address),
         )
 
-    def _touch(self, container_id: str, attributes: Mapping[str, str]) -> Record:
+    def _touch(self, container_id: str) -> Record:
         """Returns a container's record, which is created if necessary, with a new version."""
-        record = self.records.get(container_id) or Record(sketch(container_id, attributes))
+        record = self.records.get(container_id) or Record(sketch(container_id, {}))
         self.records[container_id] = record
         record.version = self.last_version = self.last_version + 1
         return record
 
     def _remove(self, container_id: str) -> None:
-        if record := self.records.pop(container_id, None):
-            self._has_changed |= record.is_described or bool(record.error)
+        """Forgets a container, unless it is a site's server that --rm has removed after a crash."""
+        record = self.records.pop(container_id, None)
+        if record is None or not (record.container.labels or record.error):
+            return
+        self._has_changed = True
+        container, record.is_removed, record.error = record.container, True, ""
+        # Only --rm removes a container before its first inspection.
+        vanishes = container.vanishes if record.is_described else container.exit_code not in STOP_STATUSES
+        is_server = not (container.exclusion or container.doubtful_services)
+        if vanishes and is_server and judge(record, self.now) is Cause.VANISHED:
+            self.records[container_id] = record
+            self._forget_crashes()
+
+    def _forget_crashes(self) -> None:
+        """Forgets each removed container whose name or routes a running container or a later crash has taken over."""
+        removed = [each.container for each in reversed(self.records.values()) if each.is_removed]
+        taken = {key for each in self.running() for key in (each.container.name, *each.container.routes)}
+        for count, container in enumerate(removed):
+            if count >= OUTAGES_MAX or container.name in taken or taken.issuperset(container.routes):
+                del self.records[container.id]
+            taken |= {container.name, *container.routes}

@@ -10,6 +10,7 @@ from enum import Enum, auto
 from functools import cached_property
 from typing import Any
 
+from kvstore.services.readiness.docker.habits import DOCKER, Habits
 from kvstore.services.readiness.docker.healthcheck import Health, interval_s, read_health, unix_time
 from kvstore.services.readiness.docker.kinds import doubtful_services, exclusion
 from kvstore.services.readiness.docker.labels import read_identity, service_prefixes, unknown_label_lines
@@ -42,6 +43,7 @@ class Container:
     start_error: str  # why the engine could not start the container, or ""
     restart_count: int  # how often the restart policy has restarted the container
     always_restarts: bool  # whether the restart policy applies to every exit
+    vanishes: bool  # whether it has --rm, and no user at a terminal who would see its exit
     stop_signal: str  # number, as text
     shares_host: bool  # whether the container uses the host's network
     exposed: tuple[int, ...]  # TCP ports, sorted
@@ -89,6 +91,7 @@ def read_container(
     document: Mapping[str, Any],
     network: Mapping[str, Any] | None = None,
     image: Mapping[str, Any] | None = None,
+    habits: Habits = DOCKER,
 ) -> Container:
     """Parses the response to GET /containers/ID/json. Raises ValueError if a description cannot be parsed.
 
@@ -97,13 +100,13 @@ def read_container(
     """
     try:
         network = network or document
-        settings, state = network["NetworkSettings"], document["State"]
+        settings, state, config = network["NetworkSettings"], document["State"], document["Config"]
         published = {
             port: [(binding["HostIp"], int(binding["HostPort"])) for binding in bindings]
             for port, bindings in _by_tcp_port(settings.get("Ports")).items()
             if bindings
         }
-        exposed = set(_by_tcp_port(document["Config"].get("ExposedPorts")))
+        exposed = set(_by_tcp_port(config.get("ExposedPorts")))
         if network is document:
             exposed |= published.keys()
         mode = str(network["HostConfig"].get("NetworkMode"))
@@ -113,14 +116,15 @@ def read_container(
             id=document["Id"],
             name=document["Name"].lstrip("/"),
             created=document.get("Created", ""),
-            labels=document["Config"].get("Labels") or {},
+            labels=config.get("Labels") or {},
             phase=_phase(state),
-            health=read_health(document),
+            health=read_health(document, habits),
             exit_code=int(state.get("ExitCode") or 0),
             start_error=str(state.get("Error") or ""),
             restart_count=int(document.get("RestartCount") or 0),
             always_restarts=restart_policy in ("always", "unless-stopped"),
-            stop_signal=_signal_number(document["Config"].get("StopSignal") or ""),
+            vanishes=bool(document["HostConfig"].get("AutoRemove")) and not config.get("OpenStdin"),
+            stop_signal=_signal_number(config.get("StopSignal") or ""),
             shares_host=mode == "host",
             exposed=tuple(sorted(exposed)),
             published=published,

@@ -1,7 +1,7 @@
 """Follows a Docker or Podman engine: reads its events, and lists its containers at first and after each silence.
 
 Invariant: a slow engine is no evidence against a running container. Events are applied while a list or an inspection is
-late, and the engine is lost only if it fails a request or its event stream does not work. Even then the containers stay
+late or fails, and the engine is lost only if its event stream does not work. Even then the containers stay
 announced, because they can run without the engine. Containers decides on the exceptions.
 """
 
@@ -10,9 +10,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NoReturn
 from urllib.parse import urlsplit
 
@@ -49,6 +50,10 @@ _MOUNT_REMEDY = "if the socket is mounted into this container, restart the conta
 _BUSY_PODMAN_REMEDY = (
     "wait for the command that blocks `podman ps`, such as `podman export`, or stop that command"
 )
+_MUTE = (
+    "the engine sent no event when a container started, so changes are noticed up to 25 s late; "
+    'for Podman, set events_logger = "file" in containers.conf, and restart podman.service'
+)
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +80,13 @@ class Engine:
         self.problem = ""  # why the engine cannot be watched now, with the remedy
         self.listed = asyncio.Event()  # set once the first list has been inspected, or after FIRST_LIST_S
         self._inspecting: dict[str, asyncio.Task[None]] = {}  # by container ID
+        self._relist_at = math.inf  # the Unix time at which a failed request is repeated
+
+    @property
+    def warning(self) -> str:
+        """A message if a container has started some seconds ago, and no event has arrived since, or else ""."""
+        starts = (each.container.started_at for each in self._containers.running())
+        return _MUTE if any(self._events.since < at < time.time() - STABLE_S for at in starts) else ""
 
     @property
     def _name(self) -> str:
@@ -91,17 +103,17 @@ class Engine:
     async def run(self) -> None:
         clock = asyncio.get_running_loop().time
         backoff, logged_at = Backoff(RETRY_S, MAX_RETRY_S), -LOG_INTERVAL_S
+        was_late = False
         while True:
             started_at = clock()
             try:
                 async with connect(self._url) as self._docker:
-                    await self._follow()
+                    await self._follow(REQUEST_TIMEOUT_S * (LATE_WAITS if was_late else 1))
             except* Exception as caught:  # containers stay announced whatever the engine sends
                 problem = _first_error_message(caught)
-                is_busy_podman = self._name == "Podman" and caught.subgroup(TimeoutError) is not None
-            remedy = (
-                _BUSY_PODMAN_REMEDY if is_busy_podman else f"{_REMEDIES[self._name]}, and {_MOUNT_REMEDY}"
-            )
+                was_late = caught.subgroup(TimeoutError) is not None
+            is_busy = was_late and self._name == "Podman"
+            remedy = _BUSY_PODMAN_REMEDY if is_busy else f"{_REMEDIES[self._name]}, and {_MOUNT_REMEDY}"
             self.problem = f"cannot watch the {self._name} engine ({problem}); {remedy}"
             for record in self._containers.records.values():
                 record.may_lack_events = True
@@ -115,15 +127,18 @@ class Engine:
                 log.warning("cannot watch the %s engine: %s; trying again", self._name, problem)
             await asyncio.sleep(backoff.next_s())
 
-    async def _follow(self) -> None:
+    async def _follow(self, timeout_s: float) -> None:
         """Applies events until the engine is lost, and raises the reason. Events are requested from a time before the
         containers are listed, so that none is missed."""
-        async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            self._containers.site.habits = await self._docker.negotiate()
-            info = await self._docker.get("/info")
-        self._events.since = unix_time(info["SystemTime"])
+        site = self._containers.site
+        # A late response of a remote engine more likely means that the connection is dead.
+        async with asyncio.timeout(REQUEST_TIMEOUT_S if site.remote_host else timeout_s):
+            site.habits = await self._docker.negotiate()
         if not self.listed.is_set():
-            await self._locate(info)
+            async with asyncio.timeout(timeout_s):
+                await self._locate(await self._docker.get("/info"))
+        elif info := await self._optional("/info"):  # Otherwise the events resume after the last one.
+            self._events.since = unix_time(info["SystemTime"])
         try:
             async with asyncio.TaskGroup() as self._group:
                 self._group.create_task(self._keep_listing())
@@ -152,25 +167,26 @@ class Engine:
             with contextlib.suppress(*_EXPECTED_ERRORS):  # The next poll tries again.
                 async with self._inspections, asyncio.timeout(POLL_TIMEOUT_S):
                     document = await _describe(self._docker, container.id)
-                if document and read_health(document) != container.health:
+                if document and read_health(document, self._containers.site.habits) != container.health:
                     self._start_inspection(container.id)
 
         polled_at = 0.0
         while True:
             await asyncio.sleep(POLL_S)
             due = [each.container for each in self._containers.running() if each.needs_polling(polled_at)]
-            polled_at = time.time()
+            if (polled_at := time.time()) > self._relist_at:
+                self._events.renewed.set()
+            self._notify()
             async with asyncio.TaskGroup() as polls:
                 for container in due:
                     polls.create_task(poll(container))
 
     async def _locate(self, info: Mapping[str, Any]) -> None:
         """Finds out where the announcer runs: on the engine's host, in one of its containers, or on another machine."""
-        site = self._containers.site
+        site, self._events.since = self._containers.site, unix_time(info["SystemTime"])
         if not site.is_managed:
             site.name = info.get("Name") or site.name
-        async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            running = await self._docker.get("/containers/json")
+        running = await self._docker.get("/containers/json")
         networks = [network for container in running for network in _networks(container).values()]
         addresses = (network.get(name) for network in networks for name in ("IPAddress", "GlobalIPv6Address"))
         site.is_announcer_in_container = any(map(is_own_address, filter(None, addresses)))
@@ -180,9 +196,8 @@ class Engine:
             site.remote_host = "" if is_here else f"[{host}]" if ":" in host else host
         is_own_host = not site.host or any(map(is_own_address, await resolve(site.host.strip("[]"))))
         site.is_local = is_own_host and not site.remote_host and not site.is_announcer_in_container
-        site.is_rootless = bool(info.get("Rootless")) or "name=rootless" in (
-            info.get("SecurityOptions") or ()
-        )
+        security_options = info.get("SecurityOptions") or ()
+        site.is_rootless = bool(info.get("Rootless")) or "name=rootless" in security_options
 
     async def _get_patiently(self, path: str, **query: str) -> Any:
         """Returns a response however late it is, as long as events keep the known containers up to date."""
@@ -201,33 +216,51 @@ class Engine:
                 "the %s engine does not respond to GET %s; still following its events", self._name, path
             )
 
+    async def _optional(self, path: str) -> Any:
+        """Returns a response, or None if the request fails or is late."""
+        with contextlib.suppress(*_EXPECTED_ERRORS):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S / 2):
+                return await self._docker.get(path)
+
     async def _read_networks(self) -> None:
-        async with self._networks_lock:
-            self._containers.site.set_networks(await _optional(self._get_patiently("/networks")) or ())
+        try:
+            async with self._networks_lock:
+                self._containers.site.set_networks(await self._get_patiently("/networks") or ())
+        except EngineError as error:  # The known networks stay valid.
+            if error.status not in (403, 404):  # A proxy in front of the socket may forbid the request.
+                self._relist_at = time.time() + STABLE_S
         self._changed()
 
     async def _keep_listing(self) -> NoReturn:
-        self._events.renewed.clear()
-        await self._list()
+        events = self._events
         while True:
-            await self._events.renewed.wait()
-            self._events.renewed.clear()
-            since = self._events.since
-            info = await self._get_patiently("/info")
+            events.renewed.clear()
+            self._relist_at = math.inf
+            await self._read_networks()
             await self._list()
-            if self._events.since == since:  # The engine's clock may have been set back since the last event.
-                self._events.since = unix_time(info["SystemTime"])
+            await events.renewed.wait()
+            # /info is expensive under Podman, so it is requested only if the engine's clock may have been set back.
+            is_clock_doubtful = self._containers.site.remote_host or events.since > time.time()
+            if is_clock_doubtful and (info := await self._optional("/info")):
+                # The margin avoids replaying an event that has arrived during the request.
+                events.since = min(events.since, unix_time(info["SystemTime"]) + REQUEST_TIMEOUT_S)
 
     async def _list(self) -> None:
-        await self._read_networks()
-        version = self._containers.last_version
-        has_exited = {
-            each["Id"]: each.get("State") in ("exited", "created", "dead")
-            for each in await self._get_patiently("/containers/json", all="1")
-            # The engine cannot filter by the prefix of a label.
-            if "Labels" not in each or is_labeled(each["Labels"] or {})
-        }
-        self.problem = ""
+        version, has_exited = self._containers.last_version, {}
+        # One half-removed container makes Podman fail the list of all containers, but not that of the running ones.
+        for query in ({"all": "1"}, {}):
+            try:
+                listed, self.problem = await self._get_patiently("/containers/json", **query), ""
+                break
+            except EngineError as error:
+                # The inspections show which of the known containers still exist.
+                has_exited, reason = dict.fromkeys(self._containers.records, False), error
+        else:
+            listed, self._relist_at = [], time.time() + STABLE_S
+            self.problem = f"the {self._name} engine cannot list its containers ({reason}); see its log"
+        for each in listed:
+            if "Labels" not in each or is_labeled(each["Labels"] or {}):  # The engine has no such filter.
+                has_exited[each["Id"]] = each.get("State") in ("exited", "created", "dead")
         tasks = {key: self._start_inspection(key) for key in self._containers.apply_list(has_exited, version)}
         running = [task for key, task in tasks.items() if not has_exited[key]]
         if len(running) != self._logged_count:
@@ -239,7 +272,7 @@ class Engine:
     async def _finish_list(self, inspections: list[asyncio.Task[None]]) -> None:
         if inspections:
             await asyncio.wait(inspections, timeout=FIRST_LIST_S)
-        if not any(inspection.cancelled() for inspection in inspections):
+        if not self.problem and not any(inspection.cancelled() for inspection in inspections):
             self.listed.set()
 
     def _start_inspection(self, container_id: str) -> asyncio.Task[None]:
@@ -281,13 +314,13 @@ class Engine:
         network = document = await _describe(self._docker, container_id)
         while network is not None and (other := network_container(network)):
             network = await _describe(self._docker, other)
-        image_id = (document or {}).get("Image")
-        image = await _optional(self._docker.get(f"/images/{image_id}/json")) if image_id else None
+        if document and document.get("Image") and record.image is None:
+            record.image = await self._optional(f"/images/{document['Image']}/json")
         interfaces: dict[str, str] | None = {}
         if document and network and service_prefixes((document.get("Config") or {}).get("Labels") or {}):
             interfaces = await self._find_interfaces(network, record.run)
         return interfaces is not None and self._containers.apply_description(
-            container_id, document, version, network, image, interfaces
+            container_id, document, version, network, record.image, interfaces
         )
 
     async def _find_interfaces(self, document: Mapping[str, Any], run: Run) -> dict[str, str] | None:
@@ -329,16 +362,6 @@ async def _describe(docker: Api, container_id: str) -> dict[str, Any] | None:
             raise
         return None
     return description
-
-
-async def _optional(request: Awaitable[Any]) -> Any:
-    """Returns the response, or None if the object is gone or a proxy in front of the socket forbids the request."""
-    try:
-        return await request
-    except EngineError as error:
-        if error.status not in (403, 404):
-            raise
-        return None
 
 
 def _networks(container: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -15,6 +15,7 @@ class Habits(NamedTuple):
 
     program: str = "docker"  # the engine's command, for use in advice
     first_probe_s: float = 0.0  # If the engine probes at each start, that probe begins within this time.
+    start_interval_s: float | None = 0.0  # the default StartInterval; None if the engine ignores that setting
     has_unique_veths: bool = True  # whether the names of interfaces are never reused
     has_pods: bool = False
     has_real_host_network: bool = False  # whether `--network host` leaves a rootless engine's namespace
@@ -22,7 +23,12 @@ class Habits(NamedTuple):
 
 DOCKER = Habits()
 PODMAN = Habits(
-    "podman", first_probe_s=2.0, has_unique_veths=False, has_pods=True, has_real_host_network=True
+    "podman",
+    first_probe_s=2.0,
+    start_interval_s=None,
+    has_unique_veths=False,
+    has_pods=True,
+    has_real_host_network=True,
 )
 
 
@@ -41,7 +47,8 @@ def read_habits(version: Mapping[str, Any]) -> Habits:
     """Parses the response to GET /version."""
     if any(part.get("Name") == "Podman Engine" for part in version.get("Components") or ()):
         return PODMAN
-    return DOCKER
+    is_docker_25 = [*map(int, version["ApiVersion"].split("."))] >= [1, 44]
+    return Habits(start_interval_s=5.0) if is_docker_25 else DOCKER
 
 
 def read_event(event: Mapping[str, Any], habits: Habits) -> Event | None:

@@ -12,6 +12,8 @@ from datetime import datetime
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
+from kvstore.services.readiness.docker.habits import Habits
+
 DEFAULT_RETRIES = 3
 DEFAULT_INTERVAL_S = 30.0
 
@@ -31,6 +33,8 @@ class Health(NamedTuple):
     verdict: Verdict = Verdict.HEALTHY
     may_change_silently: bool = False  # whether a probe can change the verdict without an event
     failed_at: float = math.inf  # the Unix time at which the latest probe began, if it has failed
+    pause_s: float = math.inf  # between that probe and the next
+    due_at: float = math.inf  # the Unix time of that next probe
 
 
 def interval_s(document: Mapping[str, Any]) -> float:
@@ -38,7 +42,7 @@ def interval_s(document: Mapping[str, Any]) -> float:
     return _setting(document, "Interval") / 1e9 or DEFAULT_INTERVAL_S
 
 
-def read_health(document: Mapping[str, Any]) -> Health:
+def read_health(document: Mapping[str, Any], habits: Habits) -> Health:
     """Parses the health in a container's description."""
     health = document["State"].get("Health") or {}
     if health.get("Status") not in ("starting", "unhealthy"):
@@ -56,7 +60,11 @@ def read_health(document: Mapping[str, Any]) -> Health:
     is_silent = health["Status"] == "starting" or verdict is not Verdict.UNHEALTHY
     if not log or not log[-1]["ExitCode"]:
         return Health(verdict, is_silent)
-    return Health(verdict, is_silent, unix_time(log[-1]["Start"]))
+    ended_at, pause_s = unix_time(log[-1].get("End")), interval_s(document)
+    is_in_start_period = ended_at < started_at + _setting(document, "StartPeriod") / 1e9
+    if is_in_start_period and habits.start_interval_s is not None:
+        pause_s = _setting(document, "StartInterval") / 1e9 or habits.start_interval_s or pause_s
+    return Health(verdict, is_silent, unix_time(log[-1]["Start"]), pause_s, ended_at + pause_s)
 
 
 def unix_time(text: str | None) -> float:

@@ -13,6 +13,10 @@ from kvstore.shared.instance import State
 
 PROMPT_HEALTHCHECK_S = 5.0
 """A site waits for a HEALTHCHECK with at most this interval, because the proxy can hold requests for that long."""
+NEXT_PROBE_S = 7.0  # A probe is worth waiting for if it is due this soon. Docker's start interval is 5 s.
+HELD_S = 17.0  # A probe this long after the start is the last that can pass before the proxy's hold expires.
+PROBE_RESULT_S = 3.0  # how long a probe that is due may take to show its result
+FAILED_START_S = 10.0  # A container that exits this soon was hardly stopped on purpose.
 GONE = None
 
 
@@ -23,23 +27,18 @@ class Cause(Enum):
     CHECK_DECIDES = State.READY, "the check stands in for the HEALTHCHECK"
     NO_RESULT = State.STARTING, "the container's HEALTHCHECK has not passed yet"
     ONLY_FAILURES = State.STARTING, "the container's HEALTHCHECK has failed, and has not passed yet"
+    PROBE_DUE = State.STARTING, "the container's HEALTHCHECK has not passed yet, and a result is due soon"
     UNHEALTHY = State.FAILED, "the container's HEALTHCHECK fails"
     ENDED = GONE, ""  # as it was meant to
     PAUSED = GONE, "it is paused: run `{program} unpause {name}`"
     STOPPING = GONE, "it has received a stop signal; unless it is stopping, run `{program} restart {name}`"
-    RESTARTING = GONE, "it exited with status {status}, and {engine} is restarting it: see {logs}"
-    CANNOT_START = GONE, "{engine} cannot start it ({error}): start or remove it"
-    CRASHED = GONE, "it exited with status {status}: see {logs}, then start or remove it"
+    RESTARTING = GONE, "it exited with status {exit_code}, and {engine} is restarting it: see {logs}"
+    CANNOT_START = GONE, "{engine} cannot start it ({start_error}): start or remove it"
+    CRASHED = GONE, "it exited with status {exit_code}: see {logs}, then start or remove it"
+    VANISHED = GONE, "it exited with status {exit_code}, and --rm removed it: run it again if it is needed"
 
     def __init__(self, state: State | None, reason: str) -> None:
         self.state, self.reason = state, reason
-
-
-_INTERRUPTIONS = {
-    Phase.PAUSED: Cause.PAUSED,
-    Phase.STOPPING: Cause.STOPPING,
-    Phase.RESTARTING: Cause.RESTARTING,
-}
 
 
 def judge(record: Record, now: float, labels: Labels | None = None, has_replica: bool = False) -> Cause:
@@ -47,7 +46,7 @@ def judge(record: Record, now: float, labels: Labels | None = None, has_replica:
     HEALTHCHECK. `has_replica` tells whether that service has a healthy container on this host."""
     container, verdict = record.container, record.container.health.verdict
     if not record.is_running:
-        return _INTERRUPTIONS.get(container.phase) or _judge_exit(record)
+        return _judge_exit(record) if container.phase is Phase.EXITED else Cause[container.phase.name]
     if verdict is Verdict.HEALTHY:
         return Cause.HEALTHY
     if verdict is not Verdict.NO_RESULT and not record.has_failed_early:
@@ -56,7 +55,20 @@ def judge(record: Record, now: float, labels: Labels | None = None, has_replica:
         return Cause.NO_RESULT
     if labels.prefix + "check" in container.labels:
         return Cause.CHECK_DECIDES
+    if now < probe_deadline(record):
+        return Cause.PROBE_DUE
     return Cause.NO_RESULT if has_replica else Cause.CHECK_DECIDES
+
+
+def probe_deadline(record: Record) -> float:
+    """Returns the Unix time until which the probe after an early failure is awaited, or 0. The application may still
+    be warming up, which only that probe can tell."""
+    health, soon = record.container.health, (record.run.listening_since or 0) + NEXT_PROBE_S
+    if health.verdict is Verdict.NO_RESULT:  # A first failure shows only at the next poll.
+        return record.run.probed_at and record.run.probed_at + PROBE_RESULT_S
+    held_until = record.container.started_at + HELD_S
+    is_due = health.pause_s <= NEXT_PROBE_S or health.due_at <= min(soon, held_until)
+    return min(health.due_at, soon) + PROBE_RESULT_S if is_due and record.has_failed_early else 0.0
 
 
 def can_stand_in(container: Container, labels: Labels) -> bool:
@@ -73,13 +85,17 @@ def may_be_intended(record: Record, cause: Cause) -> bool:
     """Returns whether a container that is gone is a problem only while its site is not served."""
     if cause is Cause.CANNOT_START:
         return not record.container.always_restarts
+    if cause is Cause.VANISHED:  # Podman may not report a stop, so only a unit's failed start is certain.
+        return "PODMAN_SYSTEMD_UNIT" not in record.container.labels or record.run.duration_s > FAILED_START_S
     return cause is Cause.STOPPING or (cause is Cause.CRASHED and record.run.was_stopped is None)
 
 
 def _judge_exit(record: Record) -> Cause:
     container, was_stopped = record.container, record.run.was_stopped
-    if container.start_error:
+    if container.start_error and not record.is_removed:
         return Cause.CANNOT_START
     if was_stopped is None:
         was_stopped = container.always_restarts or container.exit_code in STOP_STATUSES
-    return Cause.ENDED if was_stopped or container.exit_code == 0 else Cause.CRASHED
+    if was_stopped or container.exit_code == 0:
+        return Cause.ENDED
+    return Cause.VANISHED if record.is_removed else Cause.CRASHED

@@ -1,15 +1,4 @@
-"""Parses the labels that configure how a container is announced. Pure.
-
-    kvstore.service   name of the service; by default derived from the first route. If empty, nothing is announced
-    kvstore.route     routes of the service, separated by commas
-    kvstore.port      port inside the container; optional if the container exposes exactly one port
-    kvstore.network   network in which proxies reach the container, instead of a published port
-    kvstore.id        name of the instance in the service; by default HOST:CONTAINER
-    kvstore.protocol, kvstore.weight, kvstore.zone, kvstore.tags (separated by commas)
-    kvstore.check     a check besides the engine's health check: tcp, /PATH, http://…, grpc…; not cmd, file, notify
-    kvstore.check-interval, kvstore.check-timeout   durations that override --interval and --timeout
-    kvstore.strip-prefix, kvstore.sticky, kvstore.plain-http (true or false), kvstore.redirect-to,
-    kvstore.response-timeout: route options
+"""Parses the labels that configure how a container is announced, which container-labels.md lists. Pure.
 
 The label kvstore.NAME.port or kvstore.NAME.route declares a further service, NAME, whose other labels have the same
 prefix. Any other label that begins with "kvstore." has no effect, and is logged.

@@ -25,8 +25,6 @@ ONLY_HOST_TTL_MS = 60_000
 Expiring sooner would gain nothing, because no other host can take the requests."""
 RETRY_S = 0.5
 """The longest pause in seconds after a failed check."""
-OUTAGES_MAX = 100
-"""The number of outages that `kvctl status` shows at most, because the details must fit into one datagram."""
 UNVERIFIED = (
     "cannot tell whether the application listens, because the engine's port forwarder accepts every connection; "
     "set the label {prefix}check to a path, such as /"
@@ -58,11 +56,10 @@ class ContainerPlans:
                 self._problems[subject_of(labels.instance.name, labels.prefix)] = plan.instance.answer
         for key in self._containers.take_resumed() & plans.keys():
             plans[key] = replace(plans[key], was_ready=True)
-        self._warnings = {
-            each.container.name: self._review(each.container) for each in self._containers.running()
-        }
+        announced = {labels.instance.name for labels in self._desired.values()}
+        running = (record.container for record in self._containers.running())
+        self._warnings = {each.name: self._review(each, each.name in announced) for each in running}
         self._warn_of_shared_traffic()
-        self._warn_of_shared_ports()
         lines = [
             f"container {name} is not announced: {text}" for name, text in sorted(self._problems.items())
         ]
@@ -114,23 +111,18 @@ class ContainerPlans:
                     entries.append(entry)
         # The remaining problems belong to containers that the engine has not described.
         entries += [_entry(name, [], problem, []) for name, problem in problems.items()]
-        entries += map(self._outage, self._containers.outages()[:OUTAGES_MAX])
+        entries += map(self._outage, self._containers.outages())
         entries.sort(key=lambda entry: entry["name"])
         return {"containers": entries, "ready": ready, "program": site.habits.program}
 
     def _outage(self, record: Record) -> dict[str, Any]:
         container, program = record.container, self._containers.site.habits.program
-        cause, name = judge(record, self._containers.now), container.name
-        names = {
-            "name": name,
-            "program": program,
-            "engine": program.title(),
-            "logs": f"`{program} logs {name}`",
-        }
-        reason = cause.reason.format(**names, status=container.exit_code, error=container.start_error)
+        cause = judge(record, self._containers.now)
+        logs = f"`{program} logs {container.name}`"
+        reason = cause.reason.format(program=program, engine=program.title(), logs=logs, **vars(container))
         reason = "; ".join([*self._containers.port_conflicts(container, container.services), reason])
         kind = "absence" if may_be_intended(record, cause) else "problem"
-        return _entry(name, container.routes, "", []) | {kind: reason}
+        return _entry(container.name, container.routes, "", []) | {kind: reason}
 
     def _plan(self, labels: Labels, is_only_host: bool) -> Plan:
         instance = labels.instance
@@ -152,7 +144,7 @@ class ContainerPlans:
             return replace(plan, check="", instance=replace(instance, state=State.FAILED, answer=reason))
         return plan
 
-    def _review(self, container: Container) -> list[str]:
+    def _review(self, container: Container, is_announced: bool) -> list[str]:
         """Returns the warnings about a container's labels, and records a problem if they declare no service. An empty
         label may be deliberate, or the result of an unset variable, so it is only a warning."""
         if not container.services:
@@ -162,17 +154,9 @@ class ContainerPlans:
                 "its labels declare no service: set kvstore.route or kvstore.service, or exclude the container "
                 "with an empty kvstore.service"
             )
-        return list(container.label_warnings)
-
-    def _warn_of_shared_ports(self) -> None:
-        announced = {labels.instance.name for labels in self._desired.values()}
-        for container in (
-            each.container for each in self._containers.running() if each.container.name in announced
-        ):
-            for conflict in self._containers.port_conflicts(container, container.services):
-                self._warnings[container.name].append(
-                    f"{conflict}; unless that is intended, use another port"
-                )
+        conflicts = self._containers.port_conflicts(container, container.services) if is_announced else []
+        remedy = "; unless that is intended, use another port"
+        return container.label_warnings + [conflict + remedy for conflict in conflicts]
 
     def _warn_of_shared_traffic(self) -> None:
         """Warns about each container that shares the requests of a route with another Compose project."""

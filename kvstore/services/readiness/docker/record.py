@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from typing import Any
 
-from kvstore.services.readiness.docker.description import Container, Phase
+from kvstore.services.readiness.docker.description import Container, Phase, sketch
 from kvstore.services.readiness.docker.habits import Event
 from kvstore.services.readiness.docker.healthcheck import Health, Verdict
 from kvstore.services.readiness.docker.labels import Labels
@@ -28,6 +29,8 @@ class Run:
     was_stopped: bool | None = None  # whether a user caused the exit; None unless the exit was seen
     listening_since: float | None = None  # a Unix time; None until the application has been seen to listen
     poll_until: float = 0.0  # the Unix time until which a probe's result is expected
+    probed_at: float = 0.0  # the Unix time of the last sign of a probe before the application listened
+    duration_s: float = 0.0  # set at the exit, if the start is known
     veths: dict[str, str] = field(default_factory=dict)  # the interfaces found so far, by endpoint ID
 
 
@@ -38,11 +41,11 @@ class Record:
     container: Container
     version: int = 0  # the number of the container's last event among all events
     run: Run = field(default_factory=Run)
+    image: dict[str, Any] | None = None  # the description of its image, which never changes
     error: str = ""  # why there is no description
     is_described: bool = False
-    is_confirmed: bool = (
-        False  # false from a failure of the engine or an inspection until the next description
-    )
+    is_confirmed: bool = False  # false again while the engine or the inspection fails
+    is_removed: bool = False  # If so, the record only preserves a crash for the status.
     is_readdressed: bool = False  # whether its network has changed since the description
     is_listed_as_exited: bool = False
     may_lack_events: bool = False  # whether the event stream was interrupted since the description
@@ -62,8 +65,10 @@ class Record:
         """Returns whether a HEALTHCHECK result that matters can appear without an event."""
         return self.container.health.may_change_silently or self.has_failed_early or now < self.run.poll_until
 
-    def apply_event(self, event: Event) -> None:
+    def apply_event(self, event: Event, now: float) -> None:
         container, run = self.container, self.run
+        if not container.services and not self.is_described:
+            container = sketch(container.id, event.attributes)
         if event.action == "start":
             self.run = Run(poll_until=run.poll_until)  # A probe can be reported before the start.
         elif event.action == "kill" and event.attributes.get("signal"):
@@ -73,6 +78,7 @@ class Record:
         elif event.action == "die":
             if run.was_stopped is None:
                 run.was_stopped = event.implies_stop or self._is_signaled(container)
+                run.duration_s = now - (container.started_at or now)
             run.signals.clear()
             if event.exit_code is not None:
                 container = replace(container, exit_code=event.exit_code)
@@ -85,7 +91,7 @@ class Record:
             # The observed signals belong to the new run, unless its start event was lost.
             self.run = Run() if self.may_lack_events else replace(self.run, listening_since=None)
         self.is_described, self.is_confirmed, self.error = True, True, ""
-        self.is_readdressed = self.may_lack_events = False
+        self.is_removed = self.is_readdressed = self.may_lack_events = False
         self.update(container)
 
     def update(self, container: Container) -> None:
