@@ -1,6 +1,6 @@
 """The case `container`: compares `kvctl up` with Traefik's Docker provider. Both have their default timing.
 
-Each run starts one product with an empty data directory, and measures four things:
+Each run starts one product with an empty data directory, and measures five things:
 
 1. The time from `docker run` of a labeled container to the first response with a valid certificate. This includes
    registering an ACME account.
@@ -8,6 +8,7 @@ Each run starts one product with an empty data directory, and measures four thin
    has a HEALTHCHECK with an interval of 1 s, which fails until the container listens. Both products wait for it.
 3. The same time for kvstore if the containers have the label `kvstore.check=/` instead of the HEALTHCHECK.
 4. The proportional set size of the product's processes, once the product is idle again.
+5. The CPU usage of those processes with 5 and with 50 idle sites. kvstore checks the containers, and Traefik does not.
 
 Everything runs in namespaces without a route to another host, with a private Docker engine and Pebble as the CA. The
 case needs root, dockerd, pebble, and python3 and curl in /usr/bin.
@@ -26,10 +27,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import median
 
+from benchmarks.cases.cpu import cpu_s
 from benchmarks.cases.routed.proxies import measured_kvctl
 from benchmarks.cases.routed.ready import GROUP, HOST
 from benchmarks.harness.bench import Bench
@@ -48,6 +50,9 @@ IDLE_S = 10.0
 """Seconds from the first response to measuring memory. The ACME worker of kvstore's proxy has exited by then."""
 POLL_S = 0.005
 CONTAINERS = 3  # per run
+IDLE_COUNTS = (5, 50)
+IDLE_WINDOW_S = 25.0
+"""Seconds for which idle CPU usage is measured. The announcer lists all containers once in that time."""
 LABELS = {KVSTORE: f"kvstore.route={HOST}", TRAEFIK: f"traefik.http.routers.shop.rule=Host(`{HOST}`)"}
 HEALTHCHECK = ["--health-cmd=curl -sf http://127.0.0.1/", "--health-interval=1s", "--health-retries=10"]
 CHECKS = {KVSTORE: [HEALTHCHECK, ["--label=kvstore.check=/"]], TRAEFIK: [HEALTHCHECK]}
@@ -63,6 +68,11 @@ while True:
         connection.sendall(response)
 """
 """The program of a container. It starts listening after a delay, and responds with the time at which it did."""
+
+
+def idle_counts(containers: int) -> Sequence[int]:
+    """Returns the numbers of idle sites, of which a quick run measures only the first."""
+    return IDLE_COUNTS if containers == CONTAINERS else IDLE_COUNTS[:1]
 
 
 def docker(engine: str, *words: str) -> str:
@@ -112,15 +122,15 @@ def start_product(name: str, folder: Path, engine: str, pebble: Pebble) -> Proce
     return process
 
 
-def first_response(pebble: Pebble, product: Process) -> float:
+def first_response(pebble: Pebble, product: Process, host: str = HOST) -> float:
     """Repeats an HTTPS request until it succeeds, and returns the number in the response. Raises TimeoutError."""
     trust, deadline = pebble.client_context(), time.monotonic() + 30
-    with contextlib.closing(http.client.HTTPConnection(HOST)) as client:
+    with contextlib.closing(http.client.HTTPConnection(host)) as client:
         while time.monotonic() < deadline:
             try:
                 if client.sock is None:
                     with socket.create_connection(("127.0.0.1", 443), 5) as connection:
-                        client.sock = trust.wrap_socket(connection, server_hostname=HOST)
+                        client.sock = trust.wrap_socket(connection, server_hostname=host)
                 client.request("GET", "/")
                 response = client.getresponse()
                 body = response.read()
@@ -130,7 +140,7 @@ def first_response(pebble: Pebble, product: Process) -> float:
                 client.close()
                 time.sleep(3 * POLL_S)  # Handshakes take more CPU time than requests.
             time.sleep(POLL_S)
-    raise TimeoutError(f"{product.name} did not serve {HOST}:\n{product.log_tail()}")
+    raise TimeoutError(f"{product.name} did not serve {host}:\n{product.log_tail()}")
 
 
 def proportional_sizes(pid: int) -> list[int]:
@@ -168,8 +178,29 @@ def listening_to_response_ms(
     return median(latencies_ms)
 
 
+def idle_cpu_percentages(
+    engine: str, pebble: Pebble, product: Process, counts: Sequence[int]
+) -> Iterator[float]:
+    """Yields the product's CPU usage, in percent of a core, with each number of served sites."""
+    with contextlib.ExitStack() as containers:
+        for number in range(1, max(counts) + 1):
+            label = (
+                LABELS[product.name]
+                .replace("routers.shop", f"routers.s{number}")
+                .replace(HOST, f"s{number}.{HOST}")
+            )
+            containers.enter_context(running_container(engine, [f"--label={label}"], 0))
+            if number in counts:
+                for site in range(1, number + 1):
+                    first_response(pebble, product, f"s{site}.{HOST}")
+                time.sleep(IDLE_S)
+                before_s = cpu_s(product.pid)
+                time.sleep(IDLE_WINDOW_S)
+                yield 100 * (cpu_s(product.pid) - before_s) / IDLE_WINDOW_S
+
+
 def run_product(name: str, engine: str, pebble: Pebble, folder: Path, containers: int) -> list[float]:
-    """Returns the four results of one run, in seconds, milliseconds and MiB. Traefik's second result is also its
+    """Returns the results of one run, in seconds, milliseconds, MiB and percent. Traefik's second result is also its
     third."""
     product, flags = start_product(name, folder, engine, pebble), [f"--label={LABELS[name]}"]
     try:
@@ -184,9 +215,10 @@ def run_product(name: str, engine: str, pebble: Pebble, folder: Path, containers
         ]
         time.sleep(max(1.0, served_at + IDLE_S - time.monotonic()))
         memory = sum(proportional_sizes(product.pid)) / 2**20
+        idle = list(idle_cpu_percentages(engine, pebble, product, idle_counts(containers)))
     finally:
         product.stop()
-    return [served_at - started_at, latencies_ms[0], latencies_ms[-1], memory]
+    return [served_at - started_at, latencies_ms[0], latencies_ms[-1], memory, *idle]
 
 
 def main(containers: int, order: list[str]) -> None:
@@ -207,15 +239,17 @@ def main(containers: int, order: list[str]) -> None:
 
 async def measure(bench: Bench) -> list[Figure]:
     """Raises ProgramFailed."""
-    arguments = [str(bench.size(CONTAINERS, 1)), *bench.alternate(servers=tuple(LABELS))]
+    containers = bench.size(CONTAINERS, 1)
+    arguments = [str(containers), *bench.alternate(servers=tuple(LABELS))]
     command = [*OWN_NAMESPACES, sys.executable, "-m", __name__, *arguments]
     process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
     output, _ = await process.communicate()
     if process.returncode:
         raise ProgramFailed("the comparison with Traefik failed with the error above; it needs root")
     results = json.loads(output)
-    https, healthcheck, own_check, memory = (
-        {name: [run[column] for run in runs] for name, runs in results.items()} for column in range(4)
+    https, healthcheck, own_check, memory, *idle = (
+        {name: [run[column] for run in runs] for name, runs in results.items()}
+        for column in range(len(results[KVSTORE][0]))
     )
     return [
         Figure(
@@ -224,6 +258,10 @@ async def measure(bench: Bench) -> list[Figure]:
         Figure(GROUP, "container listening to first response, with a HEALTHCHECK", "ms", healthcheck),
         Figure(GROUP, "docker run to first HTTPS response of a new site", "s", https),
         Figure(GROUP, "idle memory of kvctl up", "MiB", memory),
+        *(
+            Figure(GROUP, f"idle CPU usage with {count} containers", "%", usage, limit=3.0)
+            for count, usage in zip(IDLE_COUNTS, idle)
+        ),
     ]
 
 
