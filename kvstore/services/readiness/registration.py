@@ -30,6 +30,7 @@ from kvstore.shared.instance import LOOPBACK, Instance, at_host, is_loopback, sp
 # instances become ready before the delay has passed.
 UNREADY_SHOWN_AFTER_S = 1.0
 UNREADY_SHOWN_EVERY_S = 10.0
+_FORBIDDEN = (InstanceTaken, PermissionDenied)
 
 log = logging.getLogger(__name__)
 
@@ -88,18 +89,15 @@ class Registration:
     def offered(self) -> Instance | None:
         """The instance if it is ready, and the store has not forbidden its name to this announcer."""
         instance = self._submitted_instance
-        if (
-            instance is None
-            or not instance.is_ready
-            or isinstance(self.error, InstanceTaken | PermissionDenied)
-        ):
+        if instance is None or not instance.is_ready or isinstance(self.error, _FORBIDDEN):
             return None
         return instance
 
     @property
     def is_confirmed(self) -> bool:
         """Whether the store is known to hold the instance in its present form."""
-        return self.error is None and self.announced == self._submitted_instance
+        stored, submitted = self.announced, self._submitted_instance
+        return self.error is None and (stored is submitted or stored == submitted)  # `is` is much faster.
 
     def keep_routes(self) -> None:
         """Renews the claims of an instance that gets requests although it is not stored. A full store allows that."""

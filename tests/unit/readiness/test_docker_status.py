@@ -13,6 +13,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.announcer_pool import AnnouncerPool
+from kvstore.services.readiness.docker.habits import PODMAN
 from kvstore.services.readiness.process import Children
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.service import Options
@@ -183,18 +184,18 @@ def test_a_restart_loop_is_also_reported_while_the_container_runs():
     assert "Docker has restarted it" in host.status(ROUTES, host.settle())["sites"][0]["problems"][0]
 
 
-def run_with_rm(host, name, **labels):
+def run_with_rm(host, name, shown_as="", **labels):
     container = document(name, labels={"kvstore.service": "a", "kvstore.route": "a.example", **labels})
     container["HostConfig"]["AutoRemove"] = True
+    container["Name"] = f"/{shown_as or name}"
     host.engine.start(container)
 
 
 @pytest.mark.parametrize("is_inspected", [True, False])
-@pytest.mark.parametrize("unit", [{}, {"PODMAN_SYSTEMD_UNIT": "a.service"}])
-def test_a_crash_outlives_its_container_until_a_successor_runs(is_inspected, unit):
+def test_a_crash_outlives_its_container_until_a_successor_runs(is_inspected):
     host = DockerHost()
     for name in "xy":
-        run_with_rm(host, name, **unit)
+        run_with_rm(host, name)
         if is_inspected:
             host.settle()
         host.engine.exit(name, 3)
@@ -204,19 +205,24 @@ def test_a_crash_outlives_its_container_until_a_successor_runs(is_inspected, uni
         (problem,) = host.status(ROUTES, [])["sites"][0]["problems"]
         assert problem.startswith(f"{name}: it exited with status 3")
     after_expiry = host.status(RouteTable(), [])
-    assert "status 3" in str(after_expiry) and after_expiry["ok"] == (not unit)
-    run_with_rm(host, "z", **unit)
+    assert "status 3" in str(after_expiry) and after_expiry["ok"]
+    run_with_rm(host, "z")
     assert host.status(ROUTES, host.settle())["ok"] and len(host.containers.records) == 1
 
 
-def test_a_unit_that_may_have_been_stopped_fails_the_status_only_while_its_route_exists():
+@pytest.mark.parametrize(("durations_s", "is_ok"), [([1], True), ([60, 60], True), ([60, 1], False)])
+def test_podman_reports_no_stop_so_only_a_looping_unit_fails_the_status(durations_s, is_ok):
     host = DockerHost()
-    run_with_rm(host, "a", PODMAN_SYSTEMD_UNIT="a.service")
-    host.settle()
-    host.engine.advance(60)
-    host.engine.exit("a", 1)
-    host.engine.remove("a")
-    assert not host.status(ROUTES, host.settle())["ok"] and host.status(RouteTable(), [])["ok"]
+    host.containers.site.habits = PODMAN
+    for name, duration_s in zip("xy", durations_s):
+        run_with_rm(host, name, shown_as="a", PODMAN_SYSTEMD_UNIT="a.service")
+        host.settle()
+        host.engine.advance(duration_s)
+        host.engine.exit("a", 1)
+        host.engine.remove("a")
+        host.settle()
+    status = host.status(ROUTES, [])
+    assert "a: it exited with status 1" in str(status) and status["ok"] == is_ok
 
 
 @pytest.mark.parametrize("end", [("stop", 1), ("exit", 0), ("kill", 9)])

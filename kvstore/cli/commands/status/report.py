@@ -324,7 +324,7 @@ def _add_containers(containers: Sequence[dict[str, Any]], sites: dict[Route, Ent
         if not own_sites:
             yield Entry(
                 container["name"],
-                NOT_SERVED if problem or absence else "running",
+                NOT_SERVED if problem or absence or container.get("is_gone") else "running",
                 ", ".join(container["routes"]),
                 [problem] if problem else [],
                 [absence] if absence else container["warnings"],

@@ -90,12 +90,9 @@ async def _follow(
             await LocalProxy(channel, pool.client, pool.registrations).run()
 
     def claims_changed(changed: list[Listing]) -> None:
-        services = {listing.service for listing in plans.listed}
         # Only the claims of other hosts can cause a new warning.
-        if any(
-            claim.service in services and claim.origin.host not in ("", containers.site.name)
-            for claim in changed
-        ):
+        foreign = {claim.service for claim in changed if claim.origin.host not in ("", containers.site.name)}
+        if any(listing.service in foreign for listing in plans.listed):
             announce()
 
     succession = Succession(pool.client, claims_changed)

@@ -376,4 +376,6 @@ class Containers:
         for count, container in enumerate(removed):
             if count >= OUTAGES_MAX or container.name in taken or taken.issuperset(container.routes):
                 del self.records[container.id]
+                for record in self.records.values():
+                    record.follows_crash |= record.container.name == container.name
             taken |= {container.name, *container.routes}

@@ -300,9 +300,8 @@ class Engine:
         if record is None or (is_only_late and record.is_running and not record.is_readdressed):
             return  # The events show that the container is gone, or still runs at its address.
         if not record.is_described:
-            record.error = (
-                f"the engine cannot inspect it ({_first_error_message(error)}): restart or remove it"
-            )
+            reason = _first_error_message(error)
+            record.error = f"the engine cannot inspect it ({reason}): restart or remove it"
         self._containers.doubt(record, has_interface)
         self._notify()
 

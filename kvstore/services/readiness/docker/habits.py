@@ -17,6 +17,7 @@ class Habits(NamedTuple):
     first_probe_s: float = 0.0  # If the engine probes at each start, that probe begins within this time.
     start_interval_s: float | None = 0.0  # the default StartInterval; None if the engine ignores that setting
     has_unique_veths: bool = True  # whether the names of interfaces are never reused
+    reports_stops: bool = True
     has_pods: bool = False
     has_real_host_network: bool = False  # whether `--network host` leaves a rootless engine's namespace
 
@@ -27,6 +28,7 @@ PODMAN = Habits(
     first_probe_s=2.0,
     start_interval_s=None,
     has_unique_veths=False,
+    reports_stops=False,
     has_pods=True,
     has_real_host_network=True,
 )
@@ -62,7 +64,7 @@ def read_event(event: Mapping[str, Any], habits: Habits) -> Event | None:
         return None
     code = int(text) if (text := str(attributes.get("exitCode"))).isdecimal() else None
     # After `podman stop`, the exit status can be the only trace of the signal.
-    implies_stop = habits is PODMAN and code in STOP_STATUSES
+    implies_stop = not habits.reports_stops and code in STOP_STATUSES
     # Podman 4.3 sends these events when a probe begins and ends, and records the result after both.
     is_probe = action in ("health_status", "exec_died")
     return Event(actor_id, _PODMAN_ACTIONS.get(action, action), attributes, code, implies_stop, is_probe)

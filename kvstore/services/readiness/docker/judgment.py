@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum
 
 from kvstore.services.readiness.docker.description import Container, Phase
-from kvstore.services.readiness.docker.habits import STOP_STATUSES
+from kvstore.services.readiness.docker.habits import STOP_STATUSES, Habits
 from kvstore.services.readiness.docker.healthcheck import Verdict
 from kvstore.services.readiness.docker.labels import Labels
 from kvstore.services.readiness.docker.record import Record
@@ -81,13 +81,15 @@ def can_stand_in(container: Container, labels: Labels) -> bool:
     return is_urgent or labels.prefix + "check" in container.labels
 
 
-def may_be_intended(record: Record, cause: Cause) -> bool:
-    """Returns whether a container that is gone is a problem only while its site is not served."""
+def severity(record: Record, cause: Cause, habits: Habits) -> str:
+    """Rates a container that is gone. An "absence" is a problem only while its site is not served."""
+    if cause is Cause.VANISHED and not habits.reports_stops:  # `npm start` exits with 1 on SIGTERM too.
+        is_looping = record.follows_crash and record.run.duration_s <= FAILED_START_S
+        return "problem" if is_looping and "PODMAN_SYSTEMD_UNIT" in record.container.labels else "warning"
     if cause is Cause.CANNOT_START:
-        return not record.container.always_restarts
-    if cause is Cause.VANISHED:  # Podman may not report a stop, so only a unit's failed start is certain.
-        return "PODMAN_SYSTEMD_UNIT" not in record.container.labels or record.run.duration_s > FAILED_START_S
-    return cause is Cause.STOPPING or (cause is Cause.CRASHED and record.run.was_stopped is None)
+        return "problem" if record.container.always_restarts else "absence"
+    is_unobserved = cause is Cause.CRASHED and record.run.was_stopped is None
+    return "absence" if is_unobserved or cause in (Cause.STOPPING, Cause.VANISHED) else "problem"
 
 
 def _judge_exit(record: Record) -> Cause:

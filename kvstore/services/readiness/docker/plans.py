@@ -14,7 +14,7 @@ from kvstore.services.readiness.checks.probe import Failure, InvalidCheck
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers, subject_of
 from kvstore.services.readiness.docker.description import Container
-from kvstore.services.readiness.docker.judgment import judge, may_be_intended
+from kvstore.services.readiness.docker.judgment import judge, severity
 from kvstore.services.readiness.docker.labels import PREFIX, Labels, opt_out
 from kvstore.services.readiness.docker.lineage import Listing
 from kvstore.services.readiness.docker.record import Record
@@ -121,7 +121,8 @@ class ContainerPlans:
         logs = f"`{program} logs {container.name}`"
         reason = cause.reason.format(program=program, engine=program.title(), logs=logs, **vars(container))
         reason = "; ".join([*self._containers.port_conflicts(container, container.services), reason])
-        kind = "absence" if may_be_intended(record, cause) else "problem"
+        if (kind := severity(record, cause, self._containers.site.habits)) == "warning":
+            return _entry(container.name, container.routes, "", [reason]) | {"is_gone": True}
         return _entry(container.name, container.routes, "", []) | {kind: reason}
 
     def _plan(self, labels: Labels, is_only_host: bool) -> Plan:

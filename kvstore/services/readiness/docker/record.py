@@ -46,6 +46,7 @@ class Record:
     is_described: bool = False
     is_confirmed: bool = False  # false again while the engine or the inspection fails
     is_removed: bool = False  # If so, the record only preserves a crash for the status.
+    follows_crash: bool = False  # whether it has the name of such a container
     is_readdressed: bool = False  # whether its network has changed since the description
     is_listed_as_exited: bool = False
     may_lack_events: bool = False  # whether the event stream was interrupted since the description
