@@ -123,3 +123,28 @@ async def test_the_watch_notices_when_the_port_opens():
                 assert not is_served(host)
             server.listen()
         assert is_served(host) and not list(host.containers.awaited_listeners())
+
+
+@pytest.mark.parametrize(
+    ("stop_s", "start_s", "is_cut_short"), [(0, 6, False), (10, 6, True), (0, 16, True), (60, 6, False)]
+)
+def test_the_wait_for_a_probe_ends_before_held_requests_expire(stop_s, start_s, is_cut_short):
+    host, settings = (
+        DockerHost(),
+        {"labels": {"kvstore.route": "a.example"}, "healthcheck": {"StartPeriod": 60 * 10**9}},
+    )
+    host.containers.site.habits = DOCKER_28
+    host.engine.start(document("b", **settings))
+    host.settle()
+    host.engine.stop("b", 0)
+    host.engine.remove("b")
+    host.settle()
+    host.engine.advance(stop_s)
+    host.engine.start(document("a", **settings))
+    host.engine.advance(start_s - 1)
+    host.engine.probe("a", passes=False)
+    host.engine.advance(1)
+    listen(host)
+    assert not is_served(host)
+    host.engine.advance(3)
+    assert is_served(host) == is_cut_short

@@ -195,7 +195,7 @@ def run_with_rm(host, name, shown_as="", **labels):
 def test_a_crash_outlives_its_container_until_a_successor_runs(is_inspected):
     host = DockerHost()
     for name in "xy":
-        run_with_rm(host, name)
+        run_with_rm(host, name, **({} if is_inspected else {"PODMAN_SYSTEMD_UNIT": "a.service"}))
         if is_inspected:
             host.settle()
         host.engine.exit(name, 3)
@@ -223,6 +223,14 @@ def test_podman_reports_no_stop_so_only_a_looping_unit_fails_the_status(duration
         host.settle()
     status = host.status(ROUTES, [])
     assert "a: it exited with status 1" in str(status) and status["ok"] == is_ok
+
+
+def test_a_one_off_command_that_fails_immediately_is_forgotten():
+    host = DockerHost()
+    run_with_rm(host, "a")
+    host.engine.exit("a", 1)
+    host.engine.remove("a")
+    assert host.settle() == [] and not host.containers.records
 
 
 @pytest.mark.parametrize("end", [("stop", 1), ("exit", 0), ("kill", 9)])

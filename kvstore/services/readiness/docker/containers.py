@@ -22,9 +22,9 @@ from kvstore.services.readiness.checks.probe import CheckTarget
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.checking import with_check
 from kvstore.services.readiness.docker.description import Container, Phase, read_container, sketch
-from kvstore.services.readiness.docker.habits import STOP_STATUSES, read_event
+from kvstore.services.readiness.docker.habits import read_event
 from kvstore.services.readiness.docker.host_ports import port_conflict
-from kvstore.services.readiness.docker.judgment import Cause, can_stand_in, judge, probe_deadline
+from kvstore.services.readiness.docker.judgment import HOLD_S, Cause, can_stand_in, judge, probe_deadline
 from kvstore.services.readiness.docker.labels import (
     PREFIX,
     InvalidLabel,
@@ -71,6 +71,7 @@ class Containers:
     # The ready instances that an earlier announcer has left in the store at their present addresses.
     left_ready: list[Instance] = field(default_factory=list)
     _has_changed: bool = False  # since the last advance()
+    _stops: dict[str, float] = field(default_factory=dict)  # when each route has last lost a container
     _drafted_for: Site | None = None  # a copy of the site for which the records' drafts are valid
     # The services of the running containers that have routes, by the name in their labels and by Compose project.
     _services: dict[str, dict[str, str]] = field(default_factory=dict)
@@ -124,6 +125,8 @@ class Containers:
         if record is not None and record.container.started_at == listener.started_at:
             presumed_at = listener.started_at + self.site.habits.first_probe_s
             record.run.listening_since = accepted_at if was_refused else min(accepted_at, presumed_at)
+            stops = (self._stops.get(route, 0) for route in record.container.routes)
+            record.run.gap_since = min((at for at in stops if at > accepted_at - HOLD_S), default=0)
 
     def forget_services(self) -> None:
         """Discards the projects' service names, which must be chosen again once the route claims are known."""
@@ -162,6 +165,9 @@ class Containers:
             record = self._touch(container_id)
             previous = record.container
             record.apply_event(event, self.now)
+            if previous.phase is Phase.RUNNING and not record.is_running:
+                recent = {route: at for route, at in self._stops.items() if at > self.now - HOLD_S}
+                self._stops = recent | dict.fromkeys(previous.routes, self.now)
             self._has_changed |= record.container is not previous or action == "start"
             if not (action in HEALTH_AFTER and record.is_running):
                 affected.append(container_id)
@@ -362,8 +368,8 @@ class Containers:
             return
         self._has_changed = True
         container, record.is_removed, record.error = record.container, True, ""
-        # Only --rm removes a container before its first inspection.
-        vanishes = container.vanishes if record.is_described else container.exit_code not in STOP_STATUSES
+        # Without a description, only a unit's container is known not to be a one-off command.
+        vanishes = container.vanishes if record.is_described else "PODMAN_SYSTEMD_UNIT" in container.labels
         is_server = not (container.exclusion or container.doubtful_services)
         if vanishes and is_server and judge(record, self.now) is Cause.VANISHED:
             self.records[container_id] = record

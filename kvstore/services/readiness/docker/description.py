@@ -153,11 +153,8 @@ def sketch(container_id: str, attributes: Mapping[str, str]) -> Container:
 
 
 def _by_tcp_port(ports: Mapping[str, Any] | None) -> dict[int, Any]:
-    return {
-        int(name.removesuffix("/tcp")): value
-        for name, value in (ports or {}).items()
-        if name.endswith("/tcp")
-    }
+    entries = (ports or {}).items()
+    return {int(name.removesuffix("/tcp")): value for name, value in entries if name.endswith("/tcp")}
 
 
 def _signal_number(name: str) -> str:

@@ -42,34 +42,24 @@ async def take_over(
     host. Returns the stored values of the inherited instances that still serve, by key. Raises ClientError.
     """
     desired_labels = containers.desired()[0].values()
-    # Those releases announced only the service whose labels have the plain prefix "kvstore.".
-    plain_instances = [labels.instance for labels in desired_labels if labels.prefix == PREFIX]
-    addresses = {instance.name: instance.address for instance in plain_instances}
-    running_instances = {instance.name: at_host(instance, own_host) for instance in plain_instances}
     stored_values = await _read(client, {labels.instance.service for labels in desired_labels})
     instances = {}
     for key, value in stored_values.items():
         with contextlib.suppress(InvalidInstance):
             instances[key] = decode(key, value)
 
-    for name, instance in running_instances.items():
-        former_key = prefix(instance.service) + default_id(instance.address).encode()
-        former_instance = instances.get(former_key)
-        is_announced = (
-            former_instance is not None
-            and former_instance.host == instance.host
-            and former_instance.name in ("", name)
-        )
+    # Those releases announced only the service whose labels have the plain prefix "kvstore.".
+    for instance in (labels.instance for labels in desired_labels if labels.prefix == PREFIX):
+        former_key = prefix(instance.service) + default_id(at_host(instance, own_host).address).encode()
+        former = instances.get(former_key)
+        is_announced = former and former.host == instance.host and former.name in ("", instance.name)
         if instance.key not in stored_values and (is_announced or drain_key(former_key) in stored_values):
-            containers.site.named_by_address |= {(name, addresses[name])}
+            containers.site.named_by_address |= {(instance.name, instance.address)}
 
     wanted = [at_host(labels.instance, own_host) for labels in containers.desired()[0].values()]
     serving = {(instance.key, instance.address) for instance in wanted if instance.is_ready}
-    containers.left_ready = [
-        instance
-        for key, instance in instances.items()
-        if instance.is_ready and (key, instance.address) in serving
-    ]
+    stored_ready = (instance for instance in instances.values() if instance.is_ready)
+    containers.left_ready = [each for each in stored_ready if (each.key, each.address) in serving]
     for key, instance in instances.items():
         if not _is_left_behind(instance, containers.site) or (key, instance.address) in serving:
             continue

@@ -14,7 +14,8 @@ from kvstore.shared.instance import State
 PROMPT_HEALTHCHECK_S = 5.0
 """A site waits for a HEALTHCHECK with at most this interval, because the proxy can hold requests for that long."""
 NEXT_PROBE_S = 7.0  # A probe is worth waiting for if it is due this soon. Docker's start interval is 5 s.
-HELD_S = 17.0  # A probe this long after the start is the last that can pass before the proxy's hold expires.
+HOLD_S = 20.0  # how long the built-in proxy holds requests by default
+HANDOVER_S = 1.5  # how long a container needs at most to reach the proxy after a deadline
 PROBE_RESULT_S = 3.0  # how long a probe that is due may take to show its result
 FAILED_START_S = 10.0  # A container that exits this soon was hardly stopped on purpose.
 GONE = None
@@ -62,13 +63,17 @@ def judge(record: Record, now: float, labels: Labels | None = None, has_replica:
 
 def probe_deadline(record: Record) -> float:
     """Returns the Unix time until which the probe after an early failure is awaited, or 0. The application may still
-    be warming up, which only that probe can tell."""
-    health, soon = record.container.health, (record.run.listening_since or 0) + NEXT_PROBE_S
+    be warming up, which only that probe can tell. The wait never lets held requests expire."""
+    health, run, started_at = record.container.health, record.run, record.container.started_at
+    listening_since = run.listening_since or 0
+    deadline = min(health.due_at, listening_since + NEXT_PROBE_S) + PROBE_RESULT_S
+    is_soon = health.due_at <= listening_since + NEXT_PROBE_S and deadline <= started_at + HOLD_S
     if health.verdict is Verdict.NO_RESULT:  # A first failure shows only at the next poll.
-        return record.run.probed_at and record.run.probed_at + PROBE_RESULT_S
-    held_until = record.container.started_at + HELD_S
-    is_due = health.pause_s <= NEXT_PROBE_S or health.due_at <= min(soon, held_until)
-    return min(health.due_at, soon) + PROBE_RESULT_S if is_due and record.has_failed_early else 0.0
+        deadline = run.probed_at and run.probed_at + PROBE_RESULT_S
+    elif not record.has_failed_early or not (is_soon or health.pause_s <= NEXT_PROBE_S):
+        return 0.0
+    held_until = (run.gap_since or started_at) + HOLD_S
+    return min(deadline, held_until - HANDOVER_S) if listening_since < held_until else deadline
 
 
 def can_stand_in(container: Container, labels: Labels) -> bool:

@@ -28,6 +28,7 @@ class Run:
     signals: set[str] = field(default_factory=set)  # all, because the stop signal may not be known yet
     was_stopped: bool | None = None  # whether a user caused the exit; None unless the exit was seen
     listening_since: float | None = None  # a Unix time; None until the application has been seen to listen
+    gap_since: float = 0.0  # the Unix time at which its predecessor stopped, if that was recent
     poll_until: float = 0.0  # the Unix time until which a probe's result is expected
     probed_at: float = 0.0  # the Unix time of the last sign of a probe before the application listened
     duration_s: float = 0.0  # set at the exit, if the start is known
