@@ -34,7 +34,7 @@ PATTERNS = {
         for name in (
             *("balance", "client", "clients", "connection", "ejection", "exchange", "headers", "messages"),
             *(
-                "holding",
+                "holding/*",
                 "listings",
                 "pool",
                 "proxy",

@@ -1,13 +1,13 @@
-"""Caches the candidates (candidates.py) of a service's routes, and remembers when each route lost them. Pure."""
+"""Caches the candidates (candidates.py) of a service's routes, and keeps the state of each route. Pure."""
 
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvstore.services.routing.builtin.balance import LoadBalancer, Rotation
+from kvstore.services.routing.builtin.holding.states import Empty, RouteState, Serving
 from kvstore.services.routing.builtin.route_options import RouteOptions
 from kvstore.services.routing.builtin.upstreams import Upstream
 from kvstore.services.routing.candidates import Candidates, candidates, covering_routes
@@ -43,13 +43,14 @@ class Listings:
         balancer: LoadBalancer[Upstream],
         is_for_all: Callable[[Route], bool],
         hold_s: float,
-        started_at: float,
+        initial: Empty,
     ) -> None:
         self._service = service
         self._balancer = balancer
         self._is_for_all = is_for_all
         self._hold_s = hold_s
-        self._started_at = started_at
+        self._initial = initial  # the state of a route that has no record
+        self._service_state: RouteState = initial  # the state of the routes that lead to all instances
         self._instances: Sequence[Instance] = ()
         self._split: TrafficSplit | None = None
         self._everyone = Audience(service, candidates(None, (), None), balancer.rotation)
@@ -57,10 +58,8 @@ class Listings:
         # A listed route's rotation outlasts updates, because a new one always begins with the same instance.
         self._rotations: dict[str, Rotation[Upstream]] = {}
         self._has_warned = False
-        self._listed_at: dict[
-            str, float
-        ] = {}  # since when a usable instance or a standby has listed each route
-        self._lost_at: dict[str, float] = {}  # when the routes of the last hold_s seconds ceased to be listed
+        # The routes that a usable instance or a standby lists, or has listed within the last hold_s seconds.
+        self._states: dict[str, RouteState] = {}
 
     def update(self, instances: Sequence[Instance], split: TrafficSplit | None, now: float) -> list[Upstream]:
         """Replaces the instances, also in the balancer. Returns the upstreams that are no longer used."""
@@ -71,13 +70,26 @@ class Listings:
         listed = {route for instance in ready for route in instance.routes}
         if any(instance.serves_all_routes for instance in ready):
             listed.add(EVERY_ROUTE)
-        self._lost_at = {route: at for route, at in self._lost_at.items() if now - at < self._hold_s}
-        self._lost_at.update({route: now for route in self._listed_at if route not in listed})
-        self._listed_at = {route: self._listed_at.get(route, now) for route in listed}
+        self._update_states(listed, now)
         self._rotations = {route: kept for route, kept in self._rotations.items() if route in listed}
         if self._everyone.options is None or not self._everyone.options.is_redirect_disputed:
             self._has_warned = False
-        return self._balancer.set_instances(everyone.instances, everyone.standby_ids)
+        unused = self._balancer.set_instances(everyone.instances, everyone.standby_ids)
+        is_empty = self._balancer.rotation.is_empty()
+        if is_empty != isinstance(self._service_state, Empty):
+            self._service_state = Empty(now) if is_empty else Serving(now)
+        return unused
+
+    def _update_states(self, listed: set[str], now: float) -> None:
+        for route in listed.union(self._states):
+            state = self.exact_state(route)
+            if route in listed:
+                if not isinstance(state, Serving):
+                    self._states[route] = Serving(now)
+            elif isinstance(state, Serving):
+                self._states[route] = Empty(now)
+            elif now >= state.since + self._hold_s:
+                del self._states[route]
 
     def warn_of_dispute(self) -> None:
         """Logs, once per dispute, that a request was not redirected because its instances disagree."""
@@ -108,17 +120,16 @@ class Listings:
         rotation.assign(chosen.instances, chosen.standby_ids)
         return Audience(self._service, chosen, rotation, str(route))
 
-    def gap_since(self, route: Route | None) -> float | None:
-        """Returns since when a route has had no candidate, or math.inf if it has one. Returns None if the route does
-        not depend on what the instances list."""
+    def state(self, route: Route | None) -> RouteState:
+        """Returns the state of a route, which the instances of a covering route may serve."""
         if route is None or self._is_for_all(route):
-            return None
-        return max(self.unlisted_since(text) for text in (EVERY_ROUTE, *covering_routes(route)))
+            return self._service_state
+        states = [self.exact_state(text) for text in (EVERY_ROUTE, *covering_routes(route))]
+        for state in states:
+            if isinstance(state, Serving):
+                return state
+        return Empty(max([state.since for state in states]))
 
-    def unlisted_since(self, route: str) -> float:
-        """Returns since when no usable instance or standby has listed exactly this route, or math.inf if one does."""
-        return math.inf if route in self._listed_at else self._lost_at.get(route, self._started_at)
-
-    def listed_since(self, route: str) -> float:
-        """Returns since when a usable instance or a standby has listed exactly this route, or -math.inf."""
-        return self._listed_at.get(route, -math.inf)
+    def exact_state(self, route: str) -> RouteState:
+        """Returns the state of a route if only the instances that list exactly this route count."""
+        return self._states.get(route, self._initial)

@@ -32,10 +32,23 @@ from kvstore.services.routing.builtin.clients import Client, Clients
 from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.exchange import Exchange
 from kvstore.services.routing.builtin.headers import MAX_PASSES, pass_count
-from kvstore.services.routing.builtin.holding import Gap, HeldRequests, MovedRoutes
+from kvstore.services.routing.builtin.holding.moved import MovedRoutes
+from kvstore.services.routing.builtin.holding.requests import HeldRequests
+from kvstore.services.routing.builtin.holding.states import (
+    Covered,
+    Empty,
+    Forward,
+    Gap,
+    Hold,
+    Moved,
+    Reject,
+    RouteState,
+    Serving,
+    decide,
+)
 from kvstore.services.routing.builtin.messages import Request, text
 from kvstore.services.routing.builtin.pool import idle_connections
-from kvstore.services.routing.builtin.service import RECONNECT_S, Options, ServiceProxy
+from kvstore.services.routing.builtin.service import Options, ServiceProxy
 from kvstore.services.routing.builtin.upstreams import LOOP_DETECTED, Upstream
 from kvstore.services.routing.directory import Directory
 from kvstore.shared.routes import Route, RouteTable, request_host
@@ -76,7 +89,7 @@ class BuiltinProxy:
         self._moved_routes = MovedRoutes(options.hold_s)
         self._starting_routes: dict[str, set[str]] = {}  # see Directory
         # The start counts as the beginning of a gap, because the proxy cannot know how long a service has been down.
-        self._started_at = time.monotonic()
+        self._initial = Empty(time.monotonic())
         self._intercept_plain = intercept_plain
         self._access_log = access_log
         # Services that are kept only for their requests in progress.
@@ -92,7 +105,7 @@ class BuiltinProxy:
         removal_candidates = self._retiring_services | changed
         if directory.routes is not self.routes:
             if self.routes is not None:
-                self._moved_routes.update(self.routes, directory.routes, self._empty_since, time.monotonic())
+                self._moved_routes.update(self.routes, directory.routes, self._state, time.monotonic())
                 removal_candidates |= {
                     change.before for change in directory.routes.changes_since(self.routes)
                 }
@@ -171,7 +184,9 @@ class BuiltinProxy:
                         break
                     if route is not None and (self._starting_routes or successor):
                         successor = self._successor(route, service, successor)
-                        if successor and await self._wait_for(successor, exchange, client, route, service):
+                        if successor and await self._await_successor(
+                            exchange, client, route, service, successor
+                        ):
                             route, service = self._match(request)
                             continue
                     if service:
@@ -181,7 +196,7 @@ class BuiltinProxy:
                         )
                     else:
                         gap = self._unrouted(request)
-                    if gap is None or not await self._hold(exchange, client, service, gap):
+                    if gap is None or not await self._outlast(exchange, client, service, gap):
                         break
                     route, service = self._match(request)
         finally:
@@ -199,53 +214,58 @@ class BuiltinProxy:
     def _unrouted(self, request: Request) -> Gap:
         # 404 would tell clients and caches that the site does not exist.
         if self.routes is None:
-            return Gap(503, "the routes have not been loaded from the store yet", self._started_at)
-        if self._moved_route(request) is not None:
-            return Gap(503, "no instance is ready for this host and path", -math.inf, RECONNECT_S)
-        return Gap(404, "no route matches this host and path", -math.inf)
+            return Gap(503, "the routes have not been loaded from the store yet", self._initial)
+        if (moved := self._moved_state(request)) is not None:
+            return Gap(503, "no instance is ready for this host and path", moved)
+        return Gap(404, "no route matches this host and path", None)
 
     def _successor(self, route: Route, owner: str, awaited: str) -> str:
         """Returns the service for whose instance a request should wait instead of using a covering route, or "". A
         request that has `awaited` the start of another service also waits for that service to get the claim."""
         if owner not in self.services or not self.services[owner].listings.audience(route).is_covered:
             return ""
-        if awaited != owner and self._listed_since(awaited, route) > -math.inf:
+        if awaited != owner and isinstance(self._exact_state(awaited, route), Serving):
             return awaited
         return self._starting_service(route)
 
     def _starting_service(self, route: Route) -> str:
         return next((name for name, routes in self._starting_routes.items() if str(route) in routes), "")
 
-    def _listed_since(self, service: str, route: Route) -> float:
-        return (
-            self.services[service].listings.listed_since(str(route))
-            if service in self.services
-            else -math.inf
-        )
+    def _exact_state(self, service: str, route: Route) -> RouteState:
+        known = self.services.get(service)
+        return self._initial if known is None else known.listings.exact_state(str(route))
 
-    async def _wait_for(
-        self, successor: str, exchange: Exchange, client: Client, route: Route, owner: str
-    ) -> bool:
-        """Holds a request for a successor. Returns False if the request cannot be held any longer."""
-        since = self.services[owner].listings.unlisted_since(str(route))
-        left_s = self._hold_left_s(exchange, since) if since < math.inf else 0.0
-        # No update reports that a starting instance has failed.
-        timeout_s, limit = min(left_s, RECONNECT_S), self._descriptor_limit(client)
-        return left_s > 0 and await self.held.wait(successor, exchange.request, timeout_s, limit)
+    def _state(self, service: str, route: Route, awaited: str = "") -> RouteState:
+        """Returns the state that a route has as a route of this service. `awaited` is as in _successor()."""
+        if self._successor(route, service, awaited):
+            exact = self._exact_state(service, route)
+            return exact if isinstance(exact, Serving) else Covered(exact.since)
+        return self.services[service].listings.state(route) if service in self.services else self._initial
 
-    def _hold_left_s(self, exchange: Exchange, gap_since: float) -> float:
+    def _decide(self, exchange: Exchange, state: RouteState | None) -> Forward | Hold | Reject:
         now = time.monotonic()
-        exchange.held_since = min(exchange.held_since, now)
-        return min(gap_since, exchange.held_since) + self.options.hold_s - now
+        held_since = now if exchange.held_since is None else exchange.held_since
+        if not isinstance(state, Serving):
+            exchange.held_since = held_since
+        return decide(state, self._moved_state(exchange.request), held_since, self.options.hold_s, now)
 
-    async def _hold(self, exchange: Exchange, client: Client, service: str, gap: Gap) -> bool:
+    async def _hold(self, exchange: Exchange, client: Client, service: str, hold: Hold) -> bool:
+        """Waits for an update of a service. Returns False immediately if no more requests can be held."""
+        timeout_s = max(hold.until - time.monotonic(), 0.0)
+        return await self.held.wait(service, exchange.request, timeout_s, self._descriptor_limit(client))
+
+    async def _await_successor(
+        self, exchange: Exchange, client: Client, route: Route, owner: str, successor: str
+    ) -> bool:
+        """Returns True when the request should be routed again, or False if it goes to the covering route."""
+        decision = self._decide(exchange, self._state(owner, route, successor))
+        return isinstance(decision, Hold) and await self._hold(exchange, client, successor, decision)
+
+    async def _outlast(self, exchange: Exchange, client: Client, service: str, gap: Gap) -> bool:
         """Returns True when the request should be routed again, or rejects it and returns False."""
-        moved = self._moved_route(exchange.request)
-        since = gap.since if moved is None else max(gap.since, self._moved_routes.since[moved])
-        left_s = self._hold_left_s(exchange, since)
-        if left_s > 0:
-            timeout_s = min(left_s, gap.retry_s)
-            if await self.held.wait(service, exchange.request, timeout_s, self._descriptor_limit(client)):
+        decision = self._decide(exchange, gap.state)
+        if isinstance(decision, Hold):
+            if await self._hold(exchange, client, service, decision):
                 return True
             self.clients.warn(f"{gap.status}: {gap.text}, and no more requests can be held")
         elif not service and self._match(exchange.request)[1]:
@@ -258,17 +278,19 @@ class BuiltinProxy:
         return False
 
     def _moved_route(self, request: Request) -> Route | None:
-        if not self._moved_routes.since or self.routes is None:
+        if not self._moved_routes.states or self.routes is None:
             return None
         host, path = request_host(text(request.authority)), text(request.target).partition("?")[0]
         return self._moved_routes.match(self.routes, host, path, time.monotonic())
 
-    def _empty_since(self, service: str, route: Route) -> float:
-        if service not in self.services:
-            return self._started_at
-        if self._successor(route, service, ""):
-            return self.services[service].listings.unlisted_since(str(route))
-        return self.services[service].gap_since(route)
+    def _moved_state(self, request: Request) -> Moved | None:
+        route = self._moved_route(request)
+        return None if route is None else self._moved_routes.states[route]
+
+    def _is_replaced(self, moved: Route, covering: Route, service: str) -> bool:
+        """Returns whether a service's less specific route has taken the place of a route that has no owner."""
+        cover = self._exact_state(service, covering)
+        return isinstance(cover, Serving) and cover.since >= self._moved_routes.states[moved].since
 
     def may_idle(self, client: Client) -> bool:
         """Returns whether a client's connection may stay open without a request in progress."""
@@ -298,9 +320,9 @@ class BuiltinProxy:
         path = text(request.target).partition("?")[0]
         matched = self.routes.match_route(text(request.authority), path)
         # During its gap, a route's requests must not go to a less specific route that was there all along.
-        if self._moved_routes.since and (moved := self._moved_route(request)) is not None:
-            owner, since = self.routes.owner(moved), self._moved_routes.since[moved]
-            is_replaced = matched is not None and self._listed_since(matched[1], matched[0]) >= since
+        if self._moved_routes.states and (moved := self._moved_route(request)) is not None:
+            owner = self.routes.owner(moved)
+            is_replaced = matched is not None and self._is_replaced(moved, matched[0], matched[1])
             if owner or not is_replaced or self._starting_service(moved):
                 return moved, owner
         return matched or (None, "")
@@ -308,7 +330,7 @@ class BuiltinProxy:
     def _service(self, name: str) -> ServiceProxy:
         if name not in self.services:
             self.services[name] = ServiceProxy(
-                name, self.options, self._started_at, partial(self._is_for_all, name)
+                name, self.options, self._initial, partial(self._is_for_all, name)
             )
         return self.services[name]
 

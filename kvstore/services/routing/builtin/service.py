@@ -10,7 +10,7 @@ What happens to a request:
 - The connect timeout only serves to fail over. The last candidate, which may be an instance that was passed over for
   being slow to accept, has as long to accept as to respond.
 - A session leaves a ready instance only if one of its own requests fails there.
-- If no instance is left, the proxy may hold the request (holding.py), which then starts over.
+- If no instance is left, the proxy may hold the request (holding/), which then starts over.
 - 503: no instance is ready, or none accepts connections. 502: connection reset or invalid response. 504: timeout. Only
   the log names the instance, because its ID and its errors may contain an internal address.
 - If the client disconnects, its request to the instance is cancelled.
@@ -21,7 +21,6 @@ balance.py, ejection.py, retry.py and route_options.py decide, and exchange.py t
 from __future__ import annotations
 
 import logging
-import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -31,7 +30,7 @@ from kvstore.services.routing.builtin.balance import Algorithm, LoadBalancer, Ro
 from kvstore.services.routing.builtin.ejection import EjectionPolicy
 from kvstore.services.routing.builtin.exchange import Exchange, RequestFailed, UpstreamFailed
 from kvstore.services.routing.builtin.headers import NO_PROXIES, TrustedProxies
-from kvstore.services.routing.builtin.holding import Gap
+from kvstore.services.routing.builtin.holding.states import Empty, Gap, Refusing, Serving
 from kvstore.services.routing.builtin.listings import Listings
 from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
 from kvstore.services.routing.builtin.route_options import slash_location
@@ -43,9 +42,6 @@ from kvstore.shared.shares import TrafficSplit
 from kvstore.shared.system.own_ports import OwnPorts
 
 MAX_RESETS: Final = 2
-RECONNECT_S: Final = 1.0
-"""The seconds after which a held request tries an instance again that refuses connections but is still listed as ready.
-An application can restart between two health checks, in which case no readiness signal follows."""
 SESSION_CONNECT_S: Final = 3.5
 """The seconds for which a session waits for its instance to accept. TCP repeats a dropped SYN after 1 s and 3 s."""
 GATEWAY_ERRORS: Final = frozenset((502, 503, 504))  # statuses that count as failures of the instance
@@ -77,13 +73,12 @@ class ServiceProxy:
         self,
         service: str,
         options: Options,
-        empty_since: float,
+        initial: Empty,
         is_for_all: Callable[[Route], bool] = lambda route: True,
     ) -> None:
         """`is_for_all` returns whether a route leads to all instances of this service, whatever they list."""
         self.service = service
-        self.empty_since = empty_since  # when the last ready instance left; math.inf while there is one
-        self._refusing_since = math.inf  # since when no ready instance has accepted a connection
+        self._refusing: Refusing | None = None  # set while no ready instance accepts a connection
         self._update_count = 0
         self._timeout_s = options.timeouts.read_s
         self._holds_requests = options.hold_s > 0
@@ -94,7 +89,7 @@ class ServiceProxy:
             algorithm=options.algorithm,
             zone=options.zone,
         )
-        self.listings = Listings(service, self.balancer, is_for_all, options.hold_s, empty_since)
+        self.listings = Listings(service, self.balancer, is_for_all, options.hold_s, initial)
         self.retry_budget = RetryBudget(options.retry_budget.share, options.retry_budget.min_per_s)
         self.request_count = 0  # since the start
         self._in_flight_count = 0
@@ -102,8 +97,7 @@ class ServiceProxy:
     def update(self, instances: Sequence[Instance], split: TrafficSplit | None = None) -> None:
         now = time.monotonic()
         removed = self.listings.update(instances, split, now)
-        self.empty_since = min(self.empty_since, now) if self.balancer.rotation.is_empty() else math.inf
-        self._refusing_since = math.inf
+        self._refusing = None
         self._update_count += 1
         for upstream in self.balancer.candidates():
             upstream.updated()
@@ -112,11 +106,6 @@ class ServiceProxy:
         self._retired_upstreams = {
             upstream for upstream in (*self._retired_upstreams, *removed) if upstream.in_flight_count
         }
-
-    def gap_since(self, route: Route | None) -> float:
-        """Returns when a route lost its last candidate, or math.inf if it has one."""
-        since = self.listings.gap_since(route)
-        return self.empty_since if since is None else since
 
     @property
     def upstreams(self) -> list[Upstream]:
@@ -178,7 +167,8 @@ class ServiceProxy:
             if self.balancer.rotation.is_empty()
             else f"no ready instance of {self.service} lists this route"
         )
-        return Gap(503, text, self.gap_since(route))
+        state = self.listings.state(route)
+        return Gap(503, text, Empty(time.monotonic()) if isinstance(state, Serving) else state)
 
     def _rotation(self, route: Route | None) -> Rotation[Upstream]:
         """Returns the rotation of a route's candidates, which may change between the attempts of one request."""
@@ -193,14 +183,7 @@ class ServiceProxy:
         session_id = self._session_id(exchange, route)
         slow_id = ""  # an instance that did not accept in time while there were others to try
         while (upstream := self._pick(exchange, route, tried, session_id)) is not None:
-            if upstream.instance.strip_prefix and route is not None:
-                is_covered = self.listings.audience(route).is_covered
-                exchange.route_path = (
-                    listed_path(upstream.instance, route) if is_covered else route.path
-                ).encode()
-            if upstream.instance.strip_prefix and (
-                location := slash_location(exchange.request, exchange.route_path)
-            ):
+            if upstream.instance.strip_prefix and (location := self._strip(exchange, route, upstream)):
                 exchange.respond(307, b"", b"Location: %b\r\n" % location)
                 return None
             tried.append(upstream.instance.id)
@@ -253,9 +236,17 @@ class ServiceProxy:
             exchange.reject(status, text)
             return None
         if update_count != self._update_count:  # A successor may already be ready, even with a tried ID.
-            return Gap(status, text, time.monotonic(), 0.0, detail)
-        self._refusing_since = min(self._refusing_since, time.monotonic())
-        return Gap(status, text, self._refusing_since, RECONNECT_S, detail)
+            return Gap(status, text, Refusing(time.monotonic(), 0.0), detail)
+        self._refusing = self._refusing or Refusing(time.monotonic())
+        return Gap(status, text, self._refusing, detail)
+
+    def _strip(self, exchange: Exchange, route: Route | None, upstream: Upstream) -> bytes:
+        """Sets the prefix that is stripped for an instance. Returns where to redirect the client instead, or b""."""
+        if route is not None:
+            is_covered = self.listings.audience(route).is_covered
+            path = listed_path(upstream.instance, route) if is_covered else route.path
+            exchange.route_path = path.encode()
+        return slash_location(exchange.request, exchange.route_path)
 
     def _session_id(self, exchange: Exchange, route: Route | None) -> str:
         """Returns the ID of the instance that holds the client's sticky session or logged-in connection, or ""."""
@@ -288,7 +279,7 @@ class ServiceProxy:
         def on_status(status: int) -> None:
             upstream.answers[status // 100] += 1
             upstream.is_looping = status == LOOP_DETECTED
-            self._refusing_since = math.inf
+            self._refusing = None
             if status in GATEWAY_ERRORS:
                 self._record_failure(upstream, f"status {status}", is_connected=True)
             else:

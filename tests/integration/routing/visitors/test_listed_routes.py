@@ -1,12 +1,12 @@
 """Each decision of the built-in proxy considers all candidates of the request's route, and no other instances."""
 
 import asyncio
-import math
 from dataclasses import replace
 
 import pytest
 from aiohttp import web
 
+from kvstore.services.routing.builtin.holding.states import Serving
 from kvstore.services.routing.builtin.retry import RetryBudget
 from kvstore.services.routing.builtin.startup.details import served_sites
 from kvstore.services.routing.builtin.upstreams import Timeouts
@@ -83,8 +83,8 @@ async def test_a_request_is_held_although_another_route_has_an_instance(routes, 
     options = {"only_service": "", "hold_s": 60.0, "retry_budget": budget}
     async with local_proxy(closed, closed, name_responder("c"), **options) as local:
         list_routes(local, *routes)
-        gap_since = local.proxy.services["web"].gap_since(parse_route(SHOP))
-        assert (gap_since == math.inf) == (SHOP in routes)
+        state = local.proxy.services["web"].listings.state(parse_route(SHOP))
+        assert isinstance(state, Serving) == (SHOP in routes)
         requests = [asyncio.create_task(visit(local, SHOP)) for _ in range(2)]
         await until(lambda: local.proxy.held.count + sum(request.done() for request in requests) == 2)
         list_routes(local, BLOG, BLOG, SHOP)
