@@ -44,6 +44,8 @@ class LocalProxy:
         self._ready: dict[bytes, Instance] = {}  # at the previous check
         # The instances that are no longer ready although the store may say so, and since when.
         self._withdrawn: dict[bytes, tuple[Instance, float]] = {}
+        self._has_withdrawn = asyncio.Event()
+        self._confirmed: list[Instance | None] = []  # at the previous check, by registration
         # What the proxy may still use, and when it was sent.
         self._sent: dict[bytes, tuple[Instance, float]] = {}
 
@@ -53,6 +55,9 @@ class LocalProxy:
     async def _confirm_withdrawals(self) -> None:
         """Forgets each withdrawal that the store shows. A stopped container has no registration that could tell."""
         while True:
+            if not self._withdrawn:
+                self._has_withdrawn.clear()
+                await self._has_withdrawn.wait()
             await asyncio.sleep(CHECK_S)
             for key, withdrawal in list(self._withdrawn.items()):
                 with contextlib.suppress(ClientError):
@@ -76,17 +81,22 @@ class LocalProxy:
             await asyncio.sleep(CHECK_S)
 
     async def _check(self) -> None:
-        now = time.monotonic()
+        now, registrations = time.monotonic(), list(self._registrations())
+        previous, self._confirmed = self._confirmed, [each.confirmed for each in registrations]
+        is_pending = self._unconfirmed or self._withdrawn or self._sent or not all(self._confirmed)
+        if not is_pending and self._confirmed == previous:
+            return  # This is the usual case, which must cost little.
         ready = {
             instance.key: (instance, registration)
-            for registration in self._registrations()
+            for registration in registrations
             if (instance := registration.offered) is not None
         }
-        unconfirmed = {key for key, (_, registration) in ready.items() if not registration.is_confirmed}
+        unconfirmed = {key for key, (_, registration) in ready.items() if not registration.confirmed}
         overdue, self._unconfirmed = unconfirmed & self._unconfirmed, unconfirmed
         for key in self._ready.keys() - ready.keys():
             draining = replace(self._ready[key], state=State.DRAINING, answer=local_instances.WITHDRAWN)
             self._withdrawn[key] = draining, now
+            self._has_withdrawn.set()
         self._ready = {key: instance for key, (instance, _) in ready.items()}
         self._withdrawn = {key: entry for key, entry in self._withdrawn.items() if key not in ready}
         # A confirmed instance is not retracted, because the proxy may not have read it from the store yet.

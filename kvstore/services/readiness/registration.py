@@ -94,10 +94,11 @@ class Registration:
         return instance
 
     @property
-    def is_confirmed(self) -> bool:
-        """Whether the store is known to hold the instance in its present form."""
-        stored, submitted = self.announced, self._submitted_instance
-        return self.error is None and (stored is submitted or stored == submitted)  # `is` is much faster.
+    def confirmed(self) -> Instance | None:
+        """The instance, if the store is known to hold it in its present form."""
+        stored, submitted = self._backend.announced, self._submitted_instance
+        is_current = stored is submitted or stored == submitted  # `is` is much faster.
+        return submitted if is_current and self.error is None else None
 
     def keep_routes(self) -> None:
         """Renews the claims of an instance that gets requests although it is not stored. A full store allows that."""

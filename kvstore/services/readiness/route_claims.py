@@ -19,6 +19,7 @@ import asyncio
 import contextlib
 import logging
 import random
+import time
 from collections.abc import Callable, Iterator
 
 from kvstore.client import Client
@@ -61,6 +62,12 @@ def known_owners(client: Client, owner_of: Callable[[str], str]) -> Iterator[Non
         yield
     finally:
         del _owner_lookups[client]
+
+
+def _renewal_pause_s() -> float:
+    """Returns about RENEW_S. A host's renewals fall on a few moments, which saves it and the store most wake-ups."""
+    step_s = RENEW_S / 4
+    return RENEW_S - time.monotonic() % step_s
 
 
 class RouteClaims:
@@ -140,7 +147,7 @@ class RouteClaims:
             wait_event(self._client, "ANY", own_prefix, result.revision + 1, prefix=True),
             self._report_conflicts(),
             self._clean_up([kv.key for kv in stored_claims.values() if kv.lease]),
-            asyncio.sleep(RENEW_S * random.uniform(0.75, 1) if self._routes else CLAIM_TTL_S),
+            asyncio.sleep(_renewal_pause_s() if self._routes else CLAIM_TTL_S),
         )
 
     async def _renew(self, claim: KeyValue | None) -> bool:

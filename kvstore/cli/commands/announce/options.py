@@ -38,7 +38,7 @@ def options_with_defaults(*, interval: str, timeout: str) -> Callable[[Any], Any
             "[default: true]",
             default=True,
         ),
-        duration("--interval", interval, "Time between two checks, ±10 %."),
+        duration("--interval", interval, "Time between two checks, ±15 %."),
         duration("--timeout", timeout, "Time limit for one check."),
         setting(
             "--rise", click.IntRange(1), 1, "Consecutive successful checks before the instance is ready."

@@ -72,6 +72,7 @@ class CheckLoop:
         self._lenient = Health(replace(policy, max_flips=0), since, state=state)
         self._impairment = condition  # as of the last check that succeeded only leniently
         self._reported_state, self._reported_condition = state, condition
+        self._grid_s = policy.jitter * policy.interval_s
         self._probed_at = 0.0
         self._last_answer: Answer | None = None
         self._last_remark = ""
@@ -82,7 +83,7 @@ class CheckLoop:
         probe.on_answer = self._record
         try:
             while True:
-                await asyncio.sleep(max(0.0, health.next_probe_at - time.monotonic()))
+                await asyncio.sleep(max(0.0, self._next_probe_at() - time.monotonic()))
                 self._probed_at = time.monotonic()
                 answer = await probe.ask()
                 if answer is not self._last_answer:  # an event-driven probe has already recorded it
@@ -110,6 +111,12 @@ class CheckLoop:
     @property
     def _depends_on_siblings(self) -> bool:
         return self._strict.state is not State.READY and self._lenient.state is State.READY
+
+    def _next_probe_at(self) -> float:
+        """Rounds the time of a routine check, because checks that share a wake-up need much less CPU time."""
+        due_at, answer = self._strict.next_probe_at, self._last_answer
+        is_routine = answer is not None and answer.ok and self._strict.state is State.READY
+        return round(due_at / self._grid_s) * self._grid_s if is_routine and self._grid_s else due_at
 
     def _record(self, answer: Answer) -> None:
         now, impairment = time.monotonic(), self._impairment_in(answer)
