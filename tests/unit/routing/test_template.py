@@ -12,8 +12,15 @@ from kvstore.services.routing import caddy_lookups, host_names
 from kvstore.services.routing.caddy import CaddyUpdater, updated_upstreams
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.template import TemplateUpdater
-from kvstore.services.routing.template_rendering import as_template_instances
+from kvstore.services.routing.template_rendering import (
+    TemplateInstance,
+    as_template_instances,
+    load,
+    variables,
+)
 from kvstore.shared.instance import Instance, State
+from kvstore.shared.routes import Claim, Route, RouteTable
+from tests.support.pages import ROOT
 from tests.support.routing.directories import set_instances
 from tools.launcher.waiting import until
 
@@ -192,3 +199,14 @@ async def test_lookups_start_with_instances_that_arrived_during_the_request_to_c
     monkeypatch.setattr(updater, "_request", answer)
     await updater.converge(directory)
     assert instances_at_listen == [[A]]
+
+
+@pytest.mark.parametrize("canary", [{}, {"weight": 5}, {"tags": ("v2",)}])
+def test_nginx_uses_round_robin_only_among_equal_instances(canary):
+    instances = [
+        TemplateInstance("web", "a", "10.0.0.1:80"),
+        TemplateInstance("web", "b", "10.0.0.2:80", **canary),
+    ]
+    directory = Directory({"web": instances}, RouteTable([Claim("web", Route("shop.example"), 1)]))
+    text = load(str(ROOT / "deploy/nginx-routes.conf.j2")).render(variables(directory, ()))
+    assert ("random;" in text) == bool(canary)
