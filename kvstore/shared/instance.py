@@ -97,6 +97,9 @@ class State(StrEnum):
     UNKNOWN = "unknown"  # a state that a newer version has written
 
 
+_READY = State.READY  # Looking up an enum member is slow, and routers test every instance.
+
+
 @dataclass(frozen=True, slots=True)
 class Guard:
     """The circumstances under which a container's address is valid. system/address_guard.py verifies them."""
@@ -157,7 +160,7 @@ class Instance:
 
     @property
     def is_ready(self) -> bool:
-        return self.state is State.READY
+        return self.state is _READY
 
     @property
     def is_https(self) -> bool:
@@ -174,6 +177,7 @@ class Instance:
         return self.state in (State.READY, State.DRAINING)
 
 
+@lru_cache(maxsize=1024)  # called for the key of every instance
 def prefix(service: str) -> bytes:
     """Returns the key prefix of all instances of the service."""
     return f"{ROOT}{check_name('service', service)}/".encode()

@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
 from kvstore.shared.instance import MAX_WEIGHT, ROOT, VERSION, Instance, format_time, prefix
 
@@ -111,7 +112,10 @@ def weighted(instances: Sequence[Instance], share: TrafficSplit | None) -> Seque
             carry = exact - weights[key]
         if side and percent and not any(weights[key] for key in side):
             weights[side[0]] = 1
-    return [
-        replace(instance, weight=weights[instance.key]) if instance.key in weights else instance
-        for instance in instances
-    ]
+    return [_with_weight(one, weights[key]) if (key := one.key) in weights else one for one in instances]
+
+
+@lru_cache(maxsize=8192)
+def _with_weight(instance: Instance, weight: int) -> Instance:
+    """Returns a copy with another weight. Copies are reused, because routers skip the objects that they have seen."""
+    return replace(instance, weight=weight)

@@ -4,6 +4,7 @@ The model
   directory.py         follows services and routes, and passes every change to a proxy
     service_feed.py    follows the instances
     view.py            pure: builds one service's set of instances from a list and the watch events after it
+    differences.py     pure: finds what has changed between two sets of instances
     route_feed.py      follows the routes
     hints.py           receives announcements that are not in the store's log yet
   host_names.py        resolves host names, for proxies that accept only IP addresses
@@ -19,6 +20,7 @@ Proxies
     template_rendering.py  loads the template and builds its variables
   dns_server.py        the sockets of a DNS server
     dns_zone.py        pure: builds its responses
+    dns_records.py     pure: encodes the records of instances
     dns_directory.py   keeps the zone in sync with the directory
   traefik.py           Traefik, through the keys that it reads from the store
     traefik_plan.py    pure: derives those keys

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Mapping, Sequence
-from random import SystemRandom
+from random import Random
 from typing import Any
 
 from kvstore.services.routing.dns_server import DnsServer
@@ -89,7 +89,7 @@ class CaddyLookups:
                 [self._service],
                 ttl_s=0,
                 clock=time.monotonic,
-                random=SystemRandom(),
+                random=Random(),
                 for_client_without_weights=True,
             )
         except ValueError as error:

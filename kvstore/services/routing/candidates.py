@@ -55,7 +55,7 @@ def candidates(
     """Returns the candidates of an announced route, or of the whole service if `route` is None. `instances` belong to
     one service and have their announced weights. Drained instances must have the state DRAINING."""
     best_rank = 0
-    if route is not None:
+    if route is not None and not _is_listed_by_all(route, instances):
         covering = covering_routes(route)
         ranked = [(one, rank) for one in instances if (rank := _listing_rank(one, covering)) is not None]
         ready = [(not has_share(one, split), rank) for one, rank in ranked if one.is_ready and one.weight]
@@ -98,6 +98,12 @@ def listed_path(instance: Instance, route: Route) -> str:
     covering = covering_routes(route)
     _, slash, path = covering[_listing_rank(instance, covering) or 0].partition("/")
     return slash + path
+
+
+def _is_listed_by_all(route: Route, instances: Sequence[Instance]) -> bool:
+    """Returns whether every instance lists the route, which is usual and much cheaper to test than to rank them."""
+    text = str(route)
+    return not [one for one in instances if text not in one.routes]
 
 
 def _listing_rank(instance: Instance, covering: Sequence[str]) -> int | None:

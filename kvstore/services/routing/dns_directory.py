@@ -13,13 +13,12 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Mapping, Sequence, Set
-from dataclasses import replace
 from functools import partial
 from random import Random
 
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.dns_zone import Zone
-from kvstore.services.routing.host_names import identifier, numeric, with_resolved
+from kvstore.services.routing.host_names import at_address, identifier, numeric, with_resolved
 from kvstore.services.routing.service_feed import Update
 from kvstore.shared.instance import Instance
 
@@ -104,7 +103,7 @@ class DirectoryZone(Zone):
             label = identifier(name) + ID_SUFFIX
             records = self.services.get(label) or self.add(label, identifier(service) + ID_SUFFIX)
             addresses = ((one, numeric(one.address) or resolved.get(one.address)) for one in members)
-            records.update([replace(one, address=address) for one, address in addresses if address])
+            records.update([at_address(one, address) for one, address in addresses if address])
         self._spellings[service.lower()][service] = instances, resolved
         self._publish(service.lower())
 

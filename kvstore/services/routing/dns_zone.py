@@ -15,13 +15,11 @@ CNAME record cannot be used, because it cannot coexist with the records of other
 
 from __future__ import annotations
 
-import ipaddress
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from itertools import takewhile
 from random import Random
-from typing import NamedTuple
 
 import dns.exception
 import dns.flags
@@ -34,8 +32,16 @@ import dns.rrset
 from dns.rdataclass import IN
 from dns.rdatatype import AAAA, ANY, NS, SOA, SRV, A
 
-from kvstore.services.routing.host_names import canonical_ip
-from kvstore.shared.instance import Instance, split_address
+from kvstore.services.routing.differences import difference
+from kvstore.services.routing.dns_records import (
+    RECORD_BYTES_MIN,
+    Listing,
+    Records,
+    encode_name,
+    encode_records,
+    with_listing,
+)
+from kvstore.shared.instance import Instance
 
 TRANSFERS = (dns.rdatatype.AXFR, dns.rdatatype.IXFR)
 UDP_PAYLOAD_BYTES = 1232  # the usual limit that avoids IP fragmentation (DNS flag day 2020)
@@ -47,102 +53,86 @@ FORMER_TARGET_S = 30
 """Seconds beyond the TTL for which the SRV target of a removed instance still resolves. A client resolves the target in
 a second query, which would otherwise fail although the instance is still finishing its requests."""
 
-RRset = dns.rrset.RRset  # always with one record here, so that a reply can be filled up to its size limit
+RRset = dns.rrset.RRset
 Answer = tuple[Sequence[RRset], Sequence[RRset]]  # answer section, additional section
 NO_DATA: Answer = ((), ())
-
-
-class AddressRecords(NamedTuple):
-    """The A or AAAA record of one instance, under each of its two names."""
-
-    of_service: RRset  # SERVICE.zone
-    of_target: RRset  # ADDRESS.SERVICE.zone
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Records:
-    """The records of one instance. The address records are missing while the instance's host name is unresolved."""
-
-    srv: RRset
-    label: bytes = b""  # ADDRESS in the target's name, ADDRESS.SERVICE.zone
-    addresses: AddressRecords | None = None
-    has_host_name: bool = False  # if so, that name is the SRV target
+RecordsKey = tuple[str, int, str]  # the announced address, the weight, and the IP:PORT of a host name
 
 
 class ServiceRecords:
-    """The records of one service."""
+    """The records of one service. No reply is cached, so every answer reflects the last update()."""
 
-    def __init__(
-        self, zone: Zone, name: dns.name.Name, srv_name: dns.name.Name, target_parent: dns.name.Name
-    ) -> None:
+    def __init__(self, zone: Zone, name: dns.name.Name, target_parent: dns.name.Name) -> None:
         self._zone = zone
-        self._name = name
-        self._srv_name = srv_name
+        self._has_targets = name == target_parent
         self._target_parent = target_parent
-        self._records: dict[tuple[str, int, str], Records] = {}  # by announced address, weight and IP:PORT
-        self._addresses: dict[bytes, AddressRecords] = {}  # by label
-        self._targets: dict[bytes, tuple[float, RRset]] = {}  # the expiry and the record, by label
+        self._instances: Sequence[Instance] = ()
+        self._resolved: Mapping[str, str] = {}
+        self._records: dict[RecordsKey, Records] = {}
+        self._instance_counts: Counter[RecordsKey] = Counter()
+        # By label. An instance with weight 0 has a target too, because it may serve a pool as a standby.
+        self._targets: dict[bytes, Records] = {}
+        self._target_counts: Counter[bytes] = Counter()
+        self._expiries: dict[bytes, float] = {}  # of the targets without instances, earliest first
 
     def update(self, instances: Sequence[Instance], resolved: Mapping[str, str] | None = None) -> None:
         """Replaces the instances. `resolved` maps announced HOST:PORT addresses to IP:PORT."""
-        keys = [
-            (one.address, one.weight, (resolved or {}).get(one.address, ""))
-            for one in instances
-            if one.is_ready
-        ]
-        self._records = {key: self._records.get(key) or self._make(*key) for key in keys}
-        now = self._zone.clock()
-        expiry = now + self._zone.ttl_s + FORMER_TARGET_S
-        self._targets = {
-            label: (min(at, expiry), record) for label, (at, record) in self._targets.items() if at > now
+        resolved, now = dict(resolved or {}), self._zone.clock()
+        removed, added = self._instances, instances
+        if resolved == self._resolved:
+            removed, added = difference(removed, added)
+        old, new = _keys(removed, self._resolved), _keys(added, resolved)
+        # Encoding comes first, so that an error leaves the records consistent.
+        self._records |= {
+            key: encode_records(*key, self._target_parent, self._zone.ttl_s)
+            for key in new
+            if key not in self._records
         }
-        self._addresses = {}
-        for (_, weight, _), records in self._records.items():
-            if records.addresses:
-                # An instance with weight 0 has a target too, because it may serve a pool as a standby.
-                self._targets[records.label] = math.inf, records.addresses.of_target
-                if weight:
-                    self._addresses[records.label] = records.addresses
+        for key in new:
+            self._add(key)
+        for key in old:
+            self._remove(key, now)
+        self._instances, self._resolved = tuple(instances), resolved
+        for label in list(takewhile(lambda label: self._expiries[label] <= now, self._expiries)):
+            del self._expiries[label], self._targets[label]
         self._zone.serial += 1
         self._zone.is_known = True
 
-    def address_answer(self, kind: dns.rdatatype.RdataType) -> Answer:
+    def address_answer(self, kind: dns.rdatatype.RdataType) -> Listing:
         """Returns the answer to an A or AAAA query for SERVICE.zone."""
-        records = [address for address, _ in self._addresses.values() if kind in (address.rdtype, ANY)]
-        return self._zone.shuffled(records), ()
+        by_label = {one.label: one for one in self._records.values() if one.weight and one.address}
+        return Listing([one for one in by_label.values() if kind in (one.address_kind, ANY)])
 
-    def srv_answer(self, kind: dns.rdatatype.RdataType) -> Answer:
+    def srv_answer(self, kind: dns.rdatatype.RdataType) -> Listing:
         """Returns the answer to an SRV query for _SERVICE._tcp.zone."""
         if kind not in (SRV, ANY):
-            return NO_DATA
-        chosen_records = self._zone.chosen(
-            {records: weight for (_, weight, _), records in self._records.items() if weight}
-        )
-        addresses = [
-            records.addresses.of_target
-            for records in chosen_records
-            if records.addresses and not records.has_host_name
-        ]
-        return self._zone.shuffled([records.srv for records in chosen_records]), addresses
+            return Listing(())
+        chosen = self._zone.chosen([one for one in self._records.values() if one.weight])
+        return Listing(chosen, encode_name(self._target_parent))
 
-    def target_answer(self, label: bytes, kind: dns.rdatatype.RdataType) -> Answer | None:
+    def target_answer(self, label: bytes, kind: dns.rdatatype.RdataType) -> Listing | None:
         """Returns the answer for ADDRESS.SERVICE.zone, an SRV target, or None if that name does not exist."""
-        expiry, address = self._targets.get(label.lower(), (0.0, None))
-        if address is None or expiry <= self._zone.clock() or self._target_parent != self._name:
+        records = self._targets.get(label.lower()) if self._has_targets else None
+        if records is None or self._expiries.get(records.label, math.inf) <= self._zone.clock():
             return None
-        return ([address], ()) if kind in (address.rdtype, ANY) else NO_DATA
+        return Listing([records] if kind in (records.address_kind, ANY) else ())
 
-    def _make(self, address: str, weight: int, resolved: str) -> Records:
-        host, port = split_address(address)
-        has_host_name = not canonical_ip(host)
-        ip = canonical_ip(split_address(resolved or address)[0])
-        name = dns.name.from_text(_label(ip), self._target_parent) if ip else self._name
-        target = dns.name.from_text(host) if has_host_name else name
-        srv = self._zone.record(self._srv_name, SRV, f"0 {weight} {port} {target.to_text()}")
-        if not ip:
-            return Records(srv)
-        addresses = AddressRecords(self._zone.address(self._name, ip), self._zone.address(name, ip))
-        return Records(srv, name.labels[0], addresses, has_host_name)
+    def _add(self, key: RecordsKey) -> None:
+        self._instance_counts[key] += 1
+        if label := self._records[key].label:
+            self._target_counts[label] += 1
+            self._targets[label] = self._records[key]
+            self._expiries.pop(label, None)
+
+    def _remove(self, key: RecordsKey, now: float) -> None:
+        if label := self._records[key].label:
+            self._target_counts[label] -= 1
+            if not self._target_counts[label]:
+                del self._target_counts[label]
+                self._expiries[label] = now + self._zone.ttl_s + FORMER_TARGET_S
+        self._instance_counts[key] -= 1
+        if not self._instance_counts[key]:
+            del self._instance_counts[key], self._records[key]
 
 
 class Zone:
@@ -193,7 +183,7 @@ class Zone:
         except dns.exception.DNSException as error:
             zone = self.origin.to_text(omit_final_dot=True)
             raise ValueError(f"{service!r} is not a valid name in {zone}: {error}") from None
-        records = ServiceRecords(self, name, srv_name, self._name(targets_of or service))
+        records = ServiceRecords(self, name, self._name(targets_of or service))
         self.services[service.lower()] = self._by_name[name] = self._by_srv_name[srv_name] = records
         self._descendants.update([*self._parents(name), *self._parents(srv_name)])
         return records
@@ -219,8 +209,9 @@ class Zone:
         if query.flags & dns.flags.QR:
             return None  # replying to a reply could make two servers loop forever
         reply = dns.message.make_response(query, our_payload=UDP_PAYLOAD_BYTES)
-        reply.set_rcode(dns.rcode.FORMERR if query.errors else self._fill(query, reply, asked_ip))
-        return _encoded(reply, query, is_tcp=is_tcp)
+        reply.set_rcode(dns.rcode.FORMERR if query.errors else self._check(query))
+        listing = self._fill(reply, asked_ip) if reply.rcode() == dns.rcode.NOERROR else None
+        return self._encoded(reply, listing, query, is_tcp=is_tcp)
 
     def record(self, name: dns.name.Name, kind: dns.rdatatype.RdataType, text: str) -> RRset:
         return dns.rrset.from_text(name, self.ttl_s, IN, kind, text)
@@ -228,17 +219,32 @@ class Zone:
     def address(self, name: dns.name.Name, ip: str) -> RRset:
         return self.record(name, AAAA if ":" in ip else A, ip)
 
-    def chosen(self, weights: Mapping[Records, int]) -> list[Records]:
-        """Returns the instances to include in an SRV answer, given the weights of all instances."""
-        if self._picks_by_weight and len(set(weights.values())) > 1:
-            return self._random.choices(list(weights), list(weights.values()))
-        return list(weights)
+    def chosen(self, instances: list[Records]) -> list[Records]:
+        """Returns the instances to include in an SRV answer."""
+        if self._picks_by_weight and len(set(weights := [one.weight for one in instances])) > 1:
+            return self._random.choices(instances, weights)
+        return instances
 
-    def shuffled(self, records: Sequence[RRset]) -> Sequence[RRset]:
-        return self._random.sample(records, len(records))
+    def _encoded(
+        self, reply: dns.message.Message, listing: Listing | None, query: dns.message.Message, *, is_tcp: bool
+    ) -> bytes:
+        """Encodes as many records as fit. Over UDP, an incomplete reply has the TC flag, so that the client retries
+        over TCP. Over TCP the flag is cleared, because no larger reply is possible. Each incomplete reply contains a
+        different selection of records."""
+        udp_size = min(query.payload, UDP_MAX_BYTES) if query.edns >= 0 else NO_EDNS_BYTES
+        size = TCP_MAX_BYTES if is_tcp else max(NO_EDNS_BYTES, udp_size)
+        reply.pad = 0  # Padding would take the room of records, and hides nothing without encryption.
+        data = reply.to_wire(max_size=size, prefer_truncation=True)
+        if listing is not None:
+            count = min(len(listing.instances), size // RECORD_BYTES_MIN + 1)  # all, or more than can fit
+            shuffled = Listing(self._random.sample(listing.instances, count), listing.target_parent)
+            data = with_listing(data, reply.question[0].name, shuffled, size)
+        if is_tcp:  # Byte 2 of the header is the high byte of the flags.
+            return data[:2] + bytes([data[2] & ~(dns.flags.TC >> 8)]) + data[3:]
+        return data
 
-    def _fill(self, query: dns.message.Message, reply: dns.message.Message, asked_ip: str) -> dns.rcode.Rcode:
-        """Adds the records to the reply, and returns its response code."""
+    def _check(self, query: dns.message.Message) -> dns.rcode.Rcode:
+        """Returns NOERROR if the query can be answered, and otherwise the response code that rejects it."""
         if query.edns > 0:
             return dns.rcode.BADVERS
         if query.opcode() != dns.opcode.QUERY:
@@ -252,14 +258,25 @@ class Zone:
         if not self.is_known:
             # The instances are not known yet, and resolvers would cache an empty answer.
             return dns.rcode.SERVFAIL
+        return dns.rcode.NOERROR
+
+    def _fill(self, reply: dns.message.Message, asked_ip: str) -> Listing | None:
+        """Completes the reply, except for the records of instances, which it returns."""
         reply.flags |= dns.flags.AA
-        answer = self._find(question.name, question.rdtype, asked_ip)
-        reply.answer, reply.additional = map(list, answer or NO_DATA)
+        answer = self._find(reply.question[0].name, reply.question[0].rdtype, asked_ip)
+        if answer is None:
+            reply.set_rcode(dns.rcode.NXDOMAIN)
+        elif not isinstance(answer, Listing):
+            reply.answer, reply.additional = map(list, answer)
+        elif answer.instances:
+            return answer
         if not reply.answer:
             reply.authority = [self._soa()]
-        return dns.rcode.NXDOMAIN if answer is None else dns.rcode.NOERROR
+        return None
 
-    def _find(self, name: dns.name.Name, kind: dns.rdatatype.RdataType, asked_ip: str) -> Answer | None:
+    def _find(
+        self, name: dns.name.Name, kind: dns.rdatatype.RdataType, asked_ip: str
+    ) -> Answer | Listing | None:
         """Returns the answer for a name, or None if the name does not exist."""
         if name == self.origin:
             return self._origin_answer(kind, asked_ip)
@@ -271,11 +288,7 @@ class Zone:
         if service is not None and (answer := service.target_answer(name.labels[0], kind)) is not None:
             return answer
         if name in self._by_name and kind == SRV:
-            srv_records, addresses = self._by_name[name].srv_answer(kind)
-            renamed_records = [
-                dns.rrset.from_rdata_list(name, record.ttl, [*record]) for record in srv_records
-            ]
-            return renamed_records, addresses
+            return self._by_name[name].srv_answer(kind)
         if name in self._by_name:
             return self._by_name[name].address_answer(kind)
         if name in self._by_srv_name:
@@ -313,19 +326,5 @@ class Zone:
             yield name
 
 
-def _label(ip: str) -> str:
-    """Returns an IP address as a DNS label: dashes for dots and colons, and a 0 where a dash would be first or last."""
-    label = str(ipaddress.ip_address(ip)).replace(".", "-").replace(":", "-")
-    return f"{'0' if label.startswith('-') else ''}{label}{'0' if label.endswith('-') else ''}"
-
-
-def _encoded(reply: dns.message.Message, query: dns.message.Message, *, is_tcp: bool) -> bytes:
-    """Encodes as many records as fit. Over UDP, an incomplete reply has the TC flag, so that the client retries over
-    TCP. Over TCP the flag is cleared, because no larger reply is possible. Each incomplete reply contains a different
-    selection of records."""
-    if is_tcp:
-        data = bytearray(reply.to_wire(max_size=TCP_MAX_BYTES, prefer_truncation=True))
-        data[2] &= ~(dns.flags.TC >> 8) & 0xFF  # byte 2 of the header is the high byte of the flags
-        return bytes(data)
-    size = min(query.payload, UDP_MAX_BYTES) if query.edns >= 0 else NO_EDNS_BYTES
-    return reply.to_wire(max_size=max(NO_EDNS_BYTES, size), prefer_truncation=True)
+def _keys(instances: Sequence[Instance], resolved: Mapping[str, str]) -> list[RecordsKey]:
+    return [(one.address, one.weight, resolved.get(one.address, "")) for one in instances if one.is_ready]

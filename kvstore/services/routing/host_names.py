@@ -23,6 +23,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 
+from kvstore.services.routing.differences import changed_slices, difference
 from kvstore.services.routing.service_feed import Update
 from kvstore.shared.instance import Instance, join_address, split_address
 
@@ -36,12 +37,12 @@ log = logging.getLogger(__name__)
 LookUp = Callable[[str], list[str]]  # host name -> IP addresses; exceptions are logged
 
 
-def _at_address(instance: Instance, address: str) -> Instance:
+def at_address(instance: Instance, address: str) -> Instance:
     return instance if address == instance.address else replace(instance, address=address)
 
 
 def with_ip_addresses(
-    pass_on: Update, look_up: LookUp | None = None, convert: Callable[[Instance, str], Instance] = _at_address
+    pass_on: Update, look_up: LookUp | None = None, convert: Callable[[Instance, str], Instance] = at_address
 ) -> Update:
     """Returns an update function that passes the instances on with IP addresses in place of host names. `convert`
     combines an instance with its IP:PORT.
@@ -51,12 +52,27 @@ def with_ip_addresses(
     previous instances.
     """
     is_first = True
+    previous: list[Instance] = []
+    converted: list[Instance | None] = []  # the result for each of `previous`
+    previous_ips: dict[str, str] = {}
 
     def resolve(instances: Sequence[Instance], names: HostNames) -> None:
-        nonlocal is_first
-        resolved = [
-            convert(instance, address) for instance in instances if (address := names.ip_address(instance))
-        ]
+        nonlocal is_first, previous_ips
+
+        def with_ip(instance: Instance) -> Instance | None:
+            address = names.ip_address(instance)
+            return convert(instance, address) if address else None
+
+        old, new = changed_slices(previous, instances)
+        known = dict(zip(map(id, previous[old]), converted[old], strict=True))
+        converted[old] = [known.get(id(one)) or with_ip(one) for one in instances[new]]
+        previous[old] = instances[new]
+        if previous_ips != names.ip_by_address:
+            for index, one in enumerate(instances):
+                if previous_ips.get(one.address) != names.ip_by_address.get(one.address):
+                    converted[index] = with_ip(one)
+            previous_ips = dict(names.ip_by_address)
+        resolved = list(filter(None, converted))
         if not names.is_waiting or (not is_first and any(instance.is_ready for instance in resolved)):
             is_first = False
             pass_on(resolved)
@@ -101,10 +117,10 @@ class HostNames:
 
     def update(self, instances: Sequence[Instance]) -> None:
         """Resolves the host names of these instances, and stops resolving all others."""
-        self._instances, named_addresses = (
-            instances,
-            {instance.address for instance in instances if not numeric(instance.address)},
-        )
+        # Without lookups, none of the previous instances has a host name.
+        unchecked = instances if self._tasks else difference(self._instances, instances)[1]
+        named_addresses = {instance.address for instance in unchecked if not numeric(instance.address)}
+        self._instances = list(instances)
         for address in self._tasks.keys() - named_addresses:
             self._tasks.pop(address).cancel()
             self.ip_by_address.pop(address, None)

@@ -94,10 +94,13 @@ class RoutePools:
         if expiries:
             self._pools[service] = expiries
         members = {service: candidates(None, instances, split, self._zone).instances}
-        shared_names = {_weights(members[service]): service}
+        shared_names: dict[tuple[tuple[str, int], ...], str] = {}
         for route in sorted(expiries, key=str):
             name, pool = pool_name(service, route), candidates(route, instances, split, self._zone).instances
-            if not self._always:
+            if not self._always and pool == members[service]:
+                name = service
+            elif not self._always:
+                shared_names = shared_names or {_weights(members[service]): service}
                 name = shared_names.setdefault(_weights(pool), name)
             members.setdefault(name, pool)
             if route in owned:

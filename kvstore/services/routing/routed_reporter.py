@@ -20,6 +20,7 @@ from kvstore.client import Client
 from kvstore.client.errors import PermissionDenied, Unimplemented
 from kvstore.client.rpc.methods import Method
 from kvstore.pb.overview_pb2 import RoutedInstance, RoutedRequest, RoutedResponse
+from kvstore.services.routing.differences import LastInstances
 from kvstore.services.routing.directory import Directory
 from kvstore.shared.instance import Instance
 
@@ -35,26 +36,25 @@ class RoutedReporter:
     """Measures routing delays. run() sends the reports until it is canceled."""
 
     def __init__(self) -> None:
-        # When the current instances became ready, by service and key; None before the first update.
-        self._since_ms: dict[str, dict[bytes, int]] | None = None
+        self._last = LastInstances()
+        self._has_updated = False
         self._pending: deque[Instance] = deque(maxlen=MAX_INSTANCES)  # not yet applied by the proxy
         self._unreported: deque[RoutedInstance] = deque(maxlen=MAX_INSTANCES)
         self._added = asyncio.Event()
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
         """Records a change that the caller has just passed to the proxy."""
-        is_first = self._since_ms is None  # these instances were ready before this router started
-        since_by_service = self._since_ms = self._since_ms or {}
+        # The instances of the first update were ready before this router started.
+        is_first, self._has_updated = not self._has_updated, True
         for service in changed:
             if service in directory.pools:  # Its instances are reported with their service.
                 continue
-            previous_since, instances = since_by_service.pop(service, {}), directory.services.get(service, ())
-            if instances:
-                since_by_service[service] = {instance.key: instance.since_ms for instance in instances}
+            removed, added = self._last.replace(service, directory.services.get(service, ()))
+            previous_since = {instance.key: instance.since_ms for instance in removed}
             if not is_first:
                 self._pending.extend(
                     instance
-                    for instance in instances
+                    for instance in added
                     if instance.is_ready and previous_since.get(instance.key) != instance.since_ms
                 )
 

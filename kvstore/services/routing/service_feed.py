@@ -17,6 +17,7 @@ from kvstore.client import Client
 from kvstore.client.results import Event, KeyValue
 from kvstore.pb.readiness_pb2 import Hint
 from kvstore.services.prefix_follower import PrefixFollower
+from kvstore.services.routing.differences import difference
 from kvstore.services.routing.hints import receive_hints
 from kvstore.services.routing.view import View
 from kvstore.shared.instance import ROOT, Instance, service_from_key
@@ -126,6 +127,7 @@ class ServiceFeed:
         self._on_empty = on_empty
         self._log_prefix = log_prefix
         self._last_set: Sequence[Instance] | None = None  # the set that was last passed on
+        self._ready_count = 0  # in that set
         self._last_traffic_split: TrafficSplit | None = None
         self._logged_invalid_keys: dict[bytes, str] = {}  # the view's invalid keys that were logged
         self._expiry_timer: asyncio.TimerHandle | None = None  # calls _expire
@@ -216,15 +218,16 @@ class ServiceFeed:
             )
         old, new = (
             {instance.id: instance.address for instance in instances if instance.is_ready}
-            for instances in (before, after)
+            for instances in difference(before, after)
         )
+        self._ready_count += len(new) - len(old)
         added = [f"+{instance_id}" for instance_id in new if new[instance_id] != old.get(instance_id)]
         removed = [f"-{instance_id}" for instance_id in old if instance_id not in new]
         if added or removed:
             log.info(
                 "%s%d ready: %s (revision %d)",
                 self._log_prefix,
-                len(new),
+                self._ready_count,
                 " ".join(added + removed),
                 self._view.revision,
             )

@@ -5,7 +5,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping, Sequence, Set
 from enum import StrEnum
+from itertools import islice
 
+from kvstore.services.routing.differences import LastInstances
 from kvstore.services.routing.directory import Directory
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import RouteTable
@@ -47,23 +49,35 @@ class SettingWarnings:
         self._routes = RouteTable()
         self._checked_limitations: Mapping[Setting, str] | None = None
         self._warned: set[tuple[str, Setting]] = set()
+        self._checked = LastInstances()
 
     def update(self, directory: Directory, changed: Set[str] = frozenset()) -> None:
         """Checks the services that have changed or gained a route, or all of them if the limitations have changed."""
         if self._checked_limitations != self.limitations:
             self._checked_limitations, changed = self.limitations, directory.services.keys()
+            self._checked = LastInstances()
         else:
             changed = changed | {change.after for change in directory.routes.changes_since(self._routes)}
         self._routes = directory.routes
         for name in changed:
             if self.limitations and (directory.is_restricted or self._routes.route_count(name)):
                 service = directory.pools.get(name, name)
-                for setting in _settings(directory.weighted(name)):
+                for setting in _settings(self._to_check(name, directory.weighted(name))):
                     if setting in self.limitations and (service, setting) not in self._warned:
                         self._warned.add((service, setting))
                         log.warning(
                             "%s has instances with %s, but %s", service, setting, self.limitations[setting]
                         )
+            else:
+                self._checked.replace(name, ())
+
+    def _to_check(self, name: str, instances: Sequence[Instance]) -> Sequence[Instance]:
+        """Returns the new instances, and one of the others to compare them with. One is enough, because differences
+        among the others have been reported."""
+        _, added = self._checked.replace(name, instances)
+        added_ids = set(map(id, added))
+        others = (one for one in instances if id(one) not in added_ids and one.is_ready and one.weight)
+        return [*added, *islice(others, 1)]
 
 
 def _settings(instances: Sequence[Instance]) -> Iterator[Setting]:

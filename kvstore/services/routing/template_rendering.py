@@ -32,6 +32,11 @@ class TemplateInstance(Instance):
 
     ip_address: str = ""  # IP:PORT, for proxies that look up host names only when they start
 
+    def __hash__(self) -> int:
+        return hash(
+            (self.service, self.id, self.since_ms)
+        )  # Templates get `guard` as a dict, which has no hash.
+
 
 @dataclass(frozen=True, slots=True)
 class TemplateRoute(Route):

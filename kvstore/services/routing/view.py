@@ -20,12 +20,13 @@ Local instances. The announcer on the proxy's host reports the instances that it
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from kvstore.services.routing.candidates import has_share
-from kvstore.shared.instance import Instance, InvalidInstance, State, decode
+from kvstore.shared.instance import Instance, InvalidInstance, State, decode, drained_key
 from kvstore.shared.instance_table import InstanceTable, Item
 from kvstore.shared.shares import TrafficSplit
 
@@ -44,7 +45,8 @@ class PendingHint(NamedTuple):
 class View:
     """The known instances of one service. The order of precedence is: hinted, local, and stored or kept.
 
-    Invariant: no key is both in _stored and in _kept.
+    Invariants: no key is both in _stored and in _kept. Between calls, _current, _serving and _starting agree with
+    _look_up() for every key.
     """
 
     keep_s: float = DEFAULT_KEEP_S
@@ -54,18 +56,19 @@ class View:
     _kept_until: float = 0.0
     _hints: dict[bytes, PendingHint] = field(default_factory=dict)
     _local: dict[bytes, PendingHint] = field(default_factory=dict)
+    _current: dict[bytes, Instance] = field(default_factory=dict)
+    _serving: list[Instance] = field(default_factory=list)  # ordered by id
+    _starting: dict[bytes, Instance] = field(default_factory=dict)
 
     def serving(self) -> Sequence[Instance]:
-        """Returns the instances that are ready or draining, ordered by id, so that all routers have the same order."""
-        instances = [instance for instance in self._instances() if instance.is_serving]
-        return sorted(instances, key=lambda instance: instance.id)
+        """Returns the instances that are ready or draining, ordered by id, so that all routers have the same order. An
+        instance remains the same object until it changes."""
+        return self._serving.copy()
 
     def starting_routes(self) -> set[str]:
         """Returns the routes of the instances that are starting and will then be usable."""
-        starting = (one for one in self._instances() if one.state is State.STARTING)
-        usable = (
-            one for one in starting if has_share(one, self.share) and one.key not in self._stored.drained
-        )
+        share, drained = self.share, self._stored.drained
+        usable = (one for key, one in self._starting.items() if has_share(one, share) and key not in drained)
         return {route for instance in usable for route in instance.routes}
 
     @property
@@ -73,16 +76,34 @@ class View:
         """The traffic split that determines the weights, or None if the announced weights apply."""
         return next(iter(self._stored.shares.values()), None)
 
-    def _instances(self) -> Iterator[Instance]:
-        hints, drained = self._local | self._hints, self._stored.drained
-        for entries in (self._stored, self._kept.items()):
-            for key, instance in entries:
-                if key not in hints:
-                    yield instance
-        for key, hint in hints.items():
-            if (hinted_instance := hint.instance) is not None:
-                is_draining = hinted_instance.is_ready and key in drained
-                yield replace(hinted_instance, state=State.DRAINING) if is_draining else hinted_instance
+    def _look_up(self, key: bytes) -> Instance | None:
+        hint = self._hints.get(key) or self._local.get(key)
+        if hint is None:
+            return self._stored.get(key) or self._kept.get(key)
+        if hint.instance is not None and hint.instance.is_ready and key in self._stored.drained:
+            return replace(hint.instance, state=State.DRAINING)
+        return hint.instance
+
+    def _refresh(self, keys: Iterable[bytes]) -> None:
+        """Restores the invariant for the keys of instances that may have changed."""
+        for key in keys:
+            old, new = self._current.get(key), self._look_up(key)
+            if old == new:
+                continue
+            if old is not None:
+                del self._current[key]
+                self._starting.pop(key, None)
+                if old.is_serving:
+                    del self._serving[self._position(old)]
+            if new is not None:
+                self._current[key] = new
+                if new.is_serving:
+                    self._serving.insert(self._position(new), new)
+                elif new.state is State.STARTING:
+                    self._starting[key] = new
+
+    def _position(self, instance: Instance) -> int:
+        return bisect_left(self._serving, instance.id, key=lambda other: other.id)
 
     @property
     def invalid(self) -> dict[bytes, str]:
@@ -113,6 +134,7 @@ class View:
         self._hints = {key: hint for key, hint in self._hints.items() if hint.revision >= revision}
         self._stored.replace(all_items)
         self._keep_after_mass_loss(ready_before, all_items, now, is_replaced=is_replaced)
+        self._refresh({*self._current, *self._kept, *self._local, *(item.key for item in all_items)})
         self.revision = revision
 
     def apply(self, items: Iterable[Item], revision: int, now: float) -> None:
@@ -133,6 +155,7 @@ class View:
                     ready_before.pop(item.key, None)  # it asked to be withdrawn, so it has not vanished
         self._stored.apply(changes)
         self._keep_after_mass_loss(ready_before, changes, now)
+        self._refresh(drained_key(key) or key for key in previous)
         self.revision = revision
 
     def add_hint(self, item: Item, revision: int, now: float) -> None:
@@ -147,25 +170,31 @@ class View:
             except InvalidInstance:
                 return  # reported when the event comes
         self._hints[item.key] = PendingHint(instance, revision, now + HINT_TTL_S)
+        self._refresh([item.key])
 
     def remove_hint(self, key: bytes) -> None:
         """Removes a hint because the store has rejected the hinted change."""
         self._hints.pop(key, None)
+        self._refresh([key])
 
     def set_local(self, item: Item, expires_at: float) -> None:
         """Applies a report of this host's announcer. An item without a value retracts the previous report."""
-        self._local.pop(item.key, None)
-        if item.value is not None:
+        if item.value is None:
+            self._local.pop(item.key, None)
+        else:
             self._local[item.key] = PendingHint(decode(item.key, item.value), self.revision, expires_at)
+        self._refresh([item.key])
 
     def expire(self, now: float) -> None:
         """Drops kept instances, local instances and hints whose time is over."""
+        keys = [*self._kept, *self._hints, *self._local]
         if self._kept and now >= self._kept_until:
             self._kept.clear()
         if self._hints:
             self._hints = {key: hint for key, hint in self._hints.items() if now < hint.expires_at}
         if self._local:
             self._local = {key: local for key, local in self._local.items() if now < local.expires_at}
+        self._refresh(keys)
 
     def _keep_after_mass_loss(
         self, before: dict[bytes, Instance], step: Iterable[Item], now: float, *, is_replaced: bool = False

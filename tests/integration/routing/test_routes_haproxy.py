@@ -8,6 +8,7 @@ import contextlib
 import fcntl
 import os
 import signal
+from random import Random
 
 import aiohttp
 import pytest
@@ -17,11 +18,13 @@ from kvstore.client import Client
 from kvstore.discovery import announce
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.haproxy import pool
+from kvstore.services.routing.haproxy.plan import parse_state, plan, targets
 from kvstore.services.routing.haproxy.runtime_api import ask
 from kvstore.services.routing.route_pools import RoutePools
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import ROUTES_ROOT, Claim, RouteTable, parse_route
 from tests.support.routing import sites
+from tests.support.routing.instance_lists import instance_lists
 from tests.support.routing.instances import name_responder
 from tests.support.routing.site_proxies import PooledHaproxy
 from tools.launcher.proxies import Haproxy
@@ -222,3 +225,20 @@ async def test_every_route_is_served_after_each_command_while_pools_change(env, 
             await updater.converge(updater.directory)
             monkeypatch.setattr(pool.Connection, "ask", ask_singly)
     assert responses == {("a.test", "a"), ("a.test", "remote"), ("b.test", "b"), ("b.test", "remote")}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["", "check inter 1h"])
+async def test_partial_comparisons_leave_nothing_for_a_full_comparison(env, tmp_path, options):
+    proxy, rng = PooledHaproxy(env, tmp_path, size=1), Random(1)
+    await proxy.start()
+    updater = pool.PoolUpdater(proxy.socket, interval=3600, server_options=options)
+    directory = Directory(routes=RouteTable([Claim("web", parse_route("shop.example"), 1)]))
+    for step, instances in enumerate(instance_lists(rng, 120, size=40), 1):
+        directory.services["web"] = instances
+        updater.update(directory, {"web"})
+        if step % 3 != 1:  # Otherwise, the next change arrives before the comparison.
+            await updater.converge(directory)
+            (state,) = await ask(proxy.socket, ["show servers state kv-1"])
+            remaining = plan("kv-1", parse_state(state), targets(instances, with_protocols=True))
+            assert [command for command in remaining if not (options and command.startswith("del "))] == []

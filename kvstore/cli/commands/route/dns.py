@@ -55,7 +55,7 @@ async def dns(
 
     host, port = listen_address("--listen", listen)
     try:
-        dns_zone = DirectoryZone(zone, service, ttl_s=ttl, random=random.SystemRandom())
+        dns_zone = DirectoryZone(zone, service, ttl_s=ttl, random=random.Random())
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     server = DnsServer(dns_zone.answer, host, port)

@@ -149,6 +149,22 @@ def parse_state(text: str, slots: str = DEFAULT_SLOTS) -> dict[str, Server]:
     return servers
 
 
+def server_names(addresses: Iterable[str]) -> set[str]:
+    """Returns all names that targets() can give to the servers of these addresses."""
+    endpoints = map(split_address, addresses)
+    return {f"{NAME_PREFIX}{ip}:{port}{suffix}" for ip, port in endpoints for suffix in ("", ":h2")}
+
+
+def state_of(text: str, names: Iterable[str]) -> str:
+    """Reduces the response to `show servers state BACKEND` to the lines of the named servers."""
+    lines = text.split("\n", 2)[:2]
+    for name in names:
+        if (at := text.find(f" {name} ")) >= 0:
+            end = text.find("\n", at)
+            lines.append(text[text.rfind("\n", 0, at) + 1 : end if end >= 0 else None])
+    return "\n".join(lines)
+
+
 def parse_used_connections(text: str) -> dict[str, int]:
     """Parses the answer to `show servers conn BACKEND`. Returns the number of connections in use by server name. Raises
     UnreadableState."""

@@ -1,8 +1,8 @@
 """Keeps an HAProxy with a pool of backends (pool_plan.py) in sync with all services and routes.
 
-If only instances have changed, only the backends of their services are compared. Everything is compared when a route
-changes, when HAProxy has restarted, and every interval_s seconds. To save time, update() compares the backend of a
-single changed service, and sends the resulting *early* commands before it returns (_send_early).
+If only instances have changed, only their servers are compared. Everything is compared when a route changes, when
+HAProxy has restarted, and every interval_s seconds. To save time, update() compares the servers of a single changed
+service, and sends the resulting *early* commands before it returns (_send_early).
 
 Four rules keep requests from reaching the wrong service:
 
@@ -24,8 +24,17 @@ import os
 from collections.abc import AsyncIterator, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
+from kvstore.services.routing.differences import LastInstances
 from kvstore.services.routing.directory import Directory
-from kvstore.services.routing.haproxy.plan import Server, UnreadableState, parse_state, refusal, targets
+from kvstore.services.routing.haproxy.plan import (
+    Server,
+    UnreadableState,
+    parse_state,
+    refusal,
+    server_names,
+    state_of,
+    targets,
+)
 from kvstore.services.routing.haproxy.pool_plan import (
     MAP,
     READY_KEY,
@@ -48,6 +57,7 @@ from kvstore.shared.instance import Instance
 from kvstore.shared.routes import RouteTable
 
 NO_SLOTS = "/"  # a slot prefix that no server's name can have
+SEARCHED_NAMES_MAX = 100  # Searching a backend's state for more servers takes longer than parsing all of it.
 LOCK_POLL_S = 0.002
 RELEASE_DELAY_S = 0.02  # lets a request that has just looked up its route still find the backend
 EARLY_TIMEOUT_S = 0.003
@@ -80,8 +90,16 @@ class PoolUpdater(HaproxyUpdater):
         self._compare_all_at = 0.0
         self._has_refusals = False
         self._early_commands: EarlyCommands | None = None
+        self._last = LastInstances()
+        # The addresses whose instances have changed since the last comparison began, by service.
+        self._changed_addresses: dict[str, set[str]] = {}
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
+        for service in changed:
+            removed, added = self._last.replace(service, directory.services.get(service, ()))
+            self._changed_addresses.setdefault(service, set()).update(
+                one.address for one in (*removed, *added)
+            )
         # _routes is None during a comparison and after a failure.
         if self._routes is directory.routes and not self.dirty and len(changed) == 1:
             with contextlib.suppress(OSError, ProxyError, UnreadableState):  # converge() tries again
@@ -101,13 +119,27 @@ class PoolUpdater(HaproxyUpdater):
             entry, state = haproxy.ask_blocking(_queries(service, backend), EARLY_TIMEOUT_S)
             if not _is_assigned(entry, service, backend):
                 return
-            desired = targets(directory.services.get(service, ()), with_protocols=True)
-            commands = self._plan(backend, parse_state(state, NO_SLOTS), desired)
+            servers, instances = self._changed_part(directory, service, state)
+            commands = self._plan(backend, servers, targets(instances, with_protocols=True))
             if 0 < len(commands) <= COMMANDS_PER_WRITE:
                 haproxy.send(commands)
                 self._early_commands = EarlyCommands(
                     commands, asyncio.get_running_loop().time(), haproxy, stack.pop_all()
                 )
+
+    def _changed_part(
+        self, directory: Directory, service: str, state: str, addresses: Set[str] = frozenset()
+    ) -> tuple[Mapping[str, Server], Sequence[Instance]]:
+        """Returns the servers and instances to compare: those at `addresses` or at an address that has changed since,
+        and the servers that await their removal. `state` is the state of the service's backend."""
+        addresses = addresses | self._changed_addresses.get(service, set())
+        names = server_names(addresses).union(self._unwanted_since.get(self._backends[service], ()))
+        instances = directory.services.get(service, ())
+        if len(names) > min(len(instances), SEARCHED_NAMES_MAX):
+            return parse_state(state, NO_SLOTS), instances
+        return parse_state(state_of(state, names), NO_SLOTS), [
+            one for one in instances if one.address in addresses
+        ]
 
     async def _finish_early(self, early: EarlyCommands, is_only_change: bool) -> None:
         """Reads the responses, and releases the lock. The comparison that follows reports rejected commands."""
@@ -127,7 +159,8 @@ class PoolUpdater(HaproxyUpdater):
             await self._finish_early(early, len(self.dirty) == 1 and routes is directory.routes)
         if self._notice_restart():
             routes = None
-        changed, self.dirty = self.dirty & self._owners, set()
+        changed = {name: self._changed_addresses.get(name, set()) for name in self.dirty & self._owners}
+        self.dirty, self._changed_addresses = set(), {}
         is_partial = routes is directory.routes and loop.time() < self._compare_all_at
         if changed or not is_partial:
             try:
@@ -142,18 +175,20 @@ class PoolUpdater(HaproxyUpdater):
         self.settled()
         return self._compare_all_at - loop.time()
 
-    async def _compare_services(self, haproxy: Connection, directory: Directory, services: Set[str]) -> bool:
-        """Updates the servers of some services. Returns False if everything must be compared instead."""
+    async def _compare_services(
+        self, haproxy: Connection, directory: Directory, services: Mapping[str, Set[str]]
+    ) -> bool:
+        """Updates the servers at some addresses, by service. Returns False if everything must be compared instead."""
         routes = directory.routes
-        if not services <= self._backends.keys():
+        if not services.keys() <= self._backends.keys():
             return False
-        for service in services:
+        for service, addresses in services.items():
             backend = self._backends[service]
             entry, state = await haproxy.ask(_queries(service, backend))
             if directory.routes is not routes or not _is_assigned(entry, service, backend):
                 return False
-            instances = directory.services.get(service, ())
-            await self._set_servers(haproxy, {backend: parse_state(state, NO_SLOTS)}, {backend: instances})
+            servers, instances = self._changed_part(directory, service, state, addresses)
+            await self._set_servers(haproxy, {backend: servers}, {backend: instances})
         return True
 
     async def _compare_all(self, haproxy: Connection, directory: Directory) -> RouteTable:
@@ -238,7 +273,11 @@ class PoolUpdater(HaproxyUpdater):
         states = await haproxy.ask([f"show servers state {backend}" for backend in backends_with_new_servers])
         follow_up: list[str] = []
         for backend, state in zip(backends_with_new_servers, states, strict=True):
-            follow_up += self._plan(backend, parse_state(state, NO_SLOTS), desired[backend])
+            names = {*servers[backend], *desired[backend]}  # The comparison may cover only some servers.
+            current = parse_state(
+                state if len(names) > SEARCHED_NAMES_MAX else state_of(state, names), NO_SLOTS
+            )
+            follow_up += self._plan(backend, current, desired[backend])
         await self._send(haproxy, [command for command in follow_up if command.startswith("enable ")])
 
     async def _send(self, haproxy: Connection, commands: Sequence[str]) -> None:
