@@ -25,6 +25,8 @@ import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import compress, count
+from operator import is_not
 from typing import Final, Generic, TypeVar
 
 from kvstore.services.routing.builtin.ejection import EjectionPolicy, OutlierDetector
@@ -56,6 +58,7 @@ class _Slot(Generic[AnyCandidate]):
     def __init__(self, candidate: AnyCandidate, instance: Instance, current_weight: float) -> None:
         self.candidate = candidate
         self.instance = instance
+        self.is_usable = instance.is_ready and instance.weight > 0
         self.current_weight = current_weight  # smooth weighted round robin picks the highest value next
 
 
@@ -75,19 +78,23 @@ class LoadBalancer(Generic[AnyCandidate]):
         self.algorithm = algorithm
         self.zone = zone
         self.by_id: dict[str, AnyCandidate] = {}
+        self.changed: list[AnyCandidate] = []  # the candidates that set_instances() last added or changed
+        self._instances: list[Instance] = []
         self.health_version = 0  # changes whenever the rotations must apply their filters again
         self.rotation: Rotation[AnyCandidate] = Rotation(self)  # of all instances
 
     def candidates(self) -> list[AnyCandidate]:
-        return list(self.by_id.values())
+        return [self.by_id[instance.id] for instance in self._instances]
 
     def set_instances(
         self, instances: Sequence[Instance], standby_ids: Collection[str] = ()
     ) -> list[AnyCandidate]:
         """Replaces the set of instances and returns the candidates that are no longer used. The ejection of a changed
         instance is cleared. An instance whose address has changed gets a new candidate."""
-        old_candidates, self.by_id = self.by_id, {}
-        for instance in instances:
+        removed, added = difference(self._instances, instances)
+        self._instances, self.changed = list(instances), []
+        old_candidates = {one.id: self.by_id.pop(one.id) for one in removed}
+        for instance in added:
             previous = old_candidates.get(instance.id)
             candidate = (
                 previous
@@ -97,6 +104,7 @@ class LoadBalancer(Generic[AnyCandidate]):
             if candidate is not previous or not _is_same(candidate.instance, instance):
                 candidate.instance = instance
                 self.outliers.reset(instance.id)
+                self.changed.append(candidate)
             self.by_id[instance.id] = candidate
         self.outliers.set_instances(self.by_id)
         self.rotation.assign(instances, standby_ids)
@@ -130,6 +138,8 @@ class Rotation(Generic[AnyCandidate]):
     def __init__(self, balancer: LoadBalancer[AnyCandidate]) -> None:
         self._balancer = balancer
         self._slots: dict[str, _Slot[AnyCandidate]] = {}  # by instance ID
+        self._instances: list[Instance] = []
+        self._order: list[_Slot[AnyCandidate]] = []  # the slots of those instances
         self._ready: list[_Slot[AnyCandidate]] = []  # after filter 1
         self._healthy: list[_Slot[AnyCandidate]] = []  # after filter 2
         self._preferred: list[_Slot[AnyCandidate]] = []  # after filter 3
@@ -139,17 +149,28 @@ class Rotation(Generic[AnyCandidate]):
 
     def assign(self, instances: Sequence[Instance], standby_ids: Collection[str]) -> None:
         """Replaces the instances, which the balancer must have. A new or changed instance is picked next."""
-        old_slots, self._slots = self._slots, {}
-        highest_weight = max((slot.current_weight for slot in old_slots.values()), default=0.0)
-        for instance in instances:
+        start, end = _common_ends(self._instances, instances)
+        if self is not self._balancer.rotation:  # A route's rotation may have missed an instance's return.
+            by_id = self._balancer.by_id
+            kept = self._order[:start] + self._order[len(self._order) - end :]
+            if any(by_id[slot.instance.id] is not slot.candidate for slot in kept):
+                start = end = 0
+        old_end = len(self._order) - end
+        highest_weight = max([slot.current_weight for slot in self._order], default=0.0)
+        old_slots = {one.id: self._slots.pop(one.id) for one in self._instances[start:old_end]}
+        new_slots: list[_Slot[AnyCandidate]] = []
+        for instance in instances[start : len(instances) - end]:
             old, candidate = old_slots.get(instance.id), self._balancer.by_id[instance.id]
             if old is None or old.candidate is not candidate or not _is_same(old.instance, instance):
-                old = _Slot(candidate, instance, highest_weight + instance.weight if old_slots else 0.0)
+                old = _Slot(candidate, instance, highest_weight + instance.weight if self._order else 0.0)
             self._slots[instance.id] = old
-        self._ready = [
-            slot for slot in self._slots.values() if slot.instance.weight and slot.instance.is_ready
-        ]
-        self._standby = [slot for slot in self._slots.values() if slot.instance.id in standby_ids]
+            new_slots.append(old)
+        self._order[start:old_end] = new_slots
+        self._instances = list(instances)
+        self._ready = [slot for slot in self._order if slot.is_usable]
+        self._standby = (
+            [slot for slot in self._order if slot.instance.id in standby_ids] if standby_ids else []
+        )
         self._cached_until = -math.inf
 
     def includes(self, instance_id: str) -> bool:
@@ -195,14 +216,32 @@ class Rotation(Generic[AnyCandidate]):
     def _filter(self, now: float) -> None:
         if now < self._cached_until and self._health_version == self._balancer.health_version:
             return
-        ejection_ends = [self._balancer.outliers.ejected_until(slot.instance.id) for slot in self._ready]
-        self._healthy = [slot for slot, end in zip(self._ready, ejection_ends) if end <= now]
+        ends = self._balancer.outliers.ejection_ends(now)
+        self._healthy = (
+            [slot for slot in self._ready if slot.instance.id not in ends] if ends else self._ready
+        )
         if not self._healthy and all(slot.candidate.is_refusing for slot in self._ready):
             self._healthy = self._standby  # trying the ready instances first would exhaust the retry budget
         self._healthy = self._healthy or self._ready
         self._preferred = _in_zone(self._healthy, self._balancer.zone)
-        self._cached_until = min((end for end in ejection_ends if end > now), default=math.inf)
+        self._cached_until = min(ends.values(), default=math.inf)
         self._health_version = self._balancer.health_version
+
+
+def difference(old: Sequence[Instance], new: Sequence[Instance]) -> tuple[list[Instance], list[Instance]]:
+    """Returns the records that only `old` has, and those that only `new` has. Records are compared by identity."""
+    start, end = _common_ends(old, new)
+    old, new = old[start : len(old) - end], new[start : len(new) - end]
+    kept = set(map(id, old)).intersection(map(id, new))
+    return [one for one in old if id(one) not in kept], [one for one in new if id(one) not in kept]
+
+
+def _common_ends(old: Sequence[Instance], new: Sequence[Instance]) -> tuple[int, int]:
+    """Returns how many records are identical at the start, and how many more at the end. Both loops run in C."""
+    size = min(len(old), len(new))
+    start: int = next(compress(count(), map(is_not, old, new)), size)
+    end: int = next(compress(count(), map(is_not, reversed(old), reversed(new))), size)
+    return start, min(end, size - start)
 
 
 def _is_same(old: Instance, new: Instance) -> bool:

@@ -17,7 +17,7 @@ has worked for as long as its last ejection lasted, its record is cleared, and i
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from kvstore.shared.backoff import delay_s
@@ -51,9 +51,8 @@ class OutlierDetector:
         self._records: dict[str, _Record] = {}
         self._instance_count = 0
 
-    def set_instances(self, ids: Iterable[str]) -> None:
+    def set_instances(self, instance_ids: Collection[str]) -> None:
         """Sets the instances that exist, and drops the records of all others."""
-        instance_ids = set(ids)
         self._instance_count = len(instance_ids)
         self._records = {
             instance_id: record
@@ -69,6 +68,10 @@ class OutlierDetector:
         """Returns the end of the last ejection, or -inf if there was none."""
         record = self._records.get(instance_id)
         return record.ejected_until if record is not None else -math.inf
+
+    def ejection_ends(self, now: float) -> dict[str, float]:
+        """Returns when each current ejection ends, by instance ID."""
+        return {key: one.ejected_until for key, one in self._records.items() if one.ejected_until > now}
 
     def record_failure(self, instance_id: str, now: float, *, is_connected: bool) -> float | None:
         """Records a failed request. `is_connected` says whether the instance had accepted the connection.

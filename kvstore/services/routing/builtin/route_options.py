@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final
 
 from kvstore.services.routing.builtin.headers import Peer
@@ -116,5 +117,6 @@ def _is_https(request: Request, peer: Peer) -> bool:
     return peer.scheme == b"https"
 
 
+@lru_cache(maxsize=4096)  # Each change of a service needs the cookies of all its instances.
 def _digest(value: str) -> bytes:
     return hashlib.sha256(value.encode(errors="replace")).hexdigest()[:24].encode()
