@@ -18,6 +18,7 @@ from kvstore.services.routing.builtin.proxy import BuiltinProxy
 
 KEEPALIVE_S: Final = 75.0  # closes a connection after this time without a complete request header
 LINGERING_S: Final = 5.0  # idle time after which a rejected upload is closed (nginx: lingering_timeout)
+FIRST_REQUEST_S: Final = 4.0  # a new connection is not idle for this time, because a request should follow
 PROBE_S: Final = 0.5  # the time between two probes of a client that has closed its sending side
 _RESPONSE_START: Final = b"HTTP/1."
 
@@ -69,6 +70,12 @@ class ClientConnection(Connection):
             self._proxy.release(self, self._client)
         self._cancel()
         self.buffer.clear()  # the garbage collector may free this object much later
+
+    def idle_s(self, now: float) -> float:
+        if self.buffer or self.message_bytes or self in self._proxy.busy_connections or self.unsent_bytes():
+            return 0.0
+        waiting_since = self._deadline - self.head_timeout_s
+        return max(now - waiting_since - (0.0 if self.has_responded else FIRST_REQUEST_S), 0.0)
 
     def _cancel(self) -> None:
         if self._task is not None:

@@ -1,7 +1,8 @@
 """Groups the proxy's connections by client address, and limits the memory that they hold together.
 
 Counting every buffered byte would slow each request. Instead, a timer adds up the estimates of all connections. If the
-sum exceeds the limit, the client that holds the most loses its largest connections, so other clients are not affected.
+sum exceeds the limit, idle connections are closed, which clients reopen when they need them. Only if that is not enough
+does the client that holds the most lose its largest connections, so the requests of other clients are not affected.
 In HTTP/2, a few bytes of input can allocate far more before the timer fires, so its growth also triggers a check.
 """
 
@@ -21,6 +22,7 @@ from kvstore.services.routing.builtin.headers import TrustedProxies
 CHECK_S: Final = 0.1  # the time between two checks of the memory; a gigabit link delivers 12 MB in this time
 CHECK_S_PER_CONNECTION: Final = 20e-6  # lengthens that interval, so that checks take little of the CPU time
 MIN_GROWTH_DIVISOR: Final = 16  # near the limit, memory may grow by 1/16 of it between two early checks
+MIN_IDLE_S: Final = 1.0  # a connection that was used more recently is probably still loading a page
 WARNING_S: Final = 10.0  # the minimum time between two warnings, because any client can cause them
 
 log = logging.getLogger(__name__)
@@ -63,6 +65,8 @@ class Clients:
         self._trusted = trusted
         self._is_check_scheduled = False
         self._checked_bytes = 0  # the total at the latest check
+        self._idle_bytes = 0  # the part of that total that idle connections hold
+        self._reserved_bytes = 0  # for responses that may stall; only idle connections make room for them
         self._growth_bytes = 0  # reported since that check
         self._warned_at = -math.inf
 
@@ -93,10 +97,11 @@ class Clients:
             self._enforce_limit()
 
     def could_exhaust_memory(self, request_count: int) -> bool:
-        """Returns whether the limit could be exceeded if this many further responses stalled."""
-        return (
-            self._checked_bytes + request_count * (CONNECTION_BYTES + STALLED_BYTES) > self.max_memory_bytes
-        )
+        """Returns whether the limit could be exceeded if this many further responses stalled. Idle connections
+        do not count, because the next check closes as many as those responses need."""
+        needed_bytes = request_count * (CONNECTION_BYTES + STALLED_BYTES)
+        self._reserved_bytes = max(self._reserved_bytes, needed_bytes)
+        return self._checked_bytes - self._idle_bytes + needed_bytes > self.max_memory_bytes
 
     def warn(self, message: str) -> None:
         """Logs that a limit was reached, unless that was logged recently."""
@@ -116,13 +121,24 @@ class Clients:
             self._schedule_check(count)
 
     def _enforce_limit(self) -> int:
-        """Aborts connections if they hold too much memory. Returns the number of connections before that."""
-        total_bytes, count = 0, 0
+        """Closes connections if they hold too much memory. Returns the number of connections before that."""
+        total_bytes, idle_bytes, count = 0, 0, 0
+        now = asyncio.get_running_loop().time()
+        idle: list[Connection] = []
         for client in self.by_name.values():
             client.is_over_memory = False
             count += len(client.connections)
             for connection in client.connections:
-                total_bytes += connection.memory_bytes()
+                if connection.is_evicted:
+                    continue
+                size_bytes = connection.memory_bytes()
+                total_bytes += size_bytes
+                if connection.idle_s(now) >= MIN_IDLE_S:
+                    idle.append(connection)
+                    idle_bytes += size_bytes
+        freed_bytes = _close_idle(idle, total_bytes + self._reserved_bytes - self.max_memory_bytes, now)
+        total_bytes -= freed_bytes
+        self._idle_bytes, self._reserved_bytes = idle_bytes - freed_bytes, 0
         self._checked_bytes, self._growth_bytes = total_bytes, 0
         if total_bytes > self.max_memory_bytes:
             self.out_of_memory_at = time.monotonic()
@@ -150,6 +166,21 @@ class Clients:
             excess_bytes -= freed_bytes
             if remaining[name]:
                 heapq.heappush(largest, (negated_bytes + freed_bytes, name))
+
+
+def _close_idle(idle: list[Connection], excess_bytes: int, now: float) -> int:
+    """Closes the connections that have been idle longest, until `excess_bytes` are free. Returns the freed bytes."""
+    if excess_bytes <= 0:
+        return 0
+    freed_bytes = 0
+    for connection in sorted(idle, key=lambda one: -one.idle_s(now)):
+        if connection.stalled_s() < 0:  # The client has received everything.
+            freed_bytes += connection.memory_bytes()
+            connection.is_evicted = True
+            connection.close(MIN_IDLE_S)
+            if freed_bytes >= excess_bytes:
+                break
+    return freed_bytes
 
 
 def _memory_bytes(connection: Connection) -> int:

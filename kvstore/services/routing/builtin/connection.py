@@ -62,6 +62,7 @@ class Connection(asyncio.BufferedProtocol):
         # When the uploads of an HTTP/2 stream's connection last progressed, as time.monotonic(). A client may send
         # its bodies one after another.
         self.uploads_progressed_at = -math.inf
+        self.is_evicted = False  # whether a client's idle connection is closing to free its memory
         self.has_responded = False  # whether a client's first request has been answered
         # Ends a client's event stream or WebSocket cleanly. It is None during any other response.
         self.end_stream: Callable[[], None] | None = None
@@ -278,6 +279,10 @@ class Connection(asyncio.BufferedProtocol):
     def streams(self) -> list[Connection]:
         """Returns the open streams of a client's HTTP/2 connection."""
         return []
+
+    def idle_s(self, now: float) -> float:
+        """Returns for how long a client's connection has been unused, or 0. `now` is the event loop's time."""
+        return 0.0
 
     def retire(self) -> None:
         """Asks an HTTP/2 client to send no more requests on this connection."""

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 HANDSHAKE_S: Final = 60.0  # counted from accept(), as in nginx; a burst of clients must not time out
 MAX_HANDSHAKE_BYTES: Final = 64 * 1024  # limit for the client's side; a browser sends about 2 KiB
-SESSION_BYTES: Final = 64 * 1024  # estimated memory of OpenSSL's state and buffers
+HANDSHAKE_BYTES: Final = 64 * 1024  # estimated memory of OpenSSL's state and buffers during a handshake
+SESSION_BYTES: Final = 16 * 1024  # the same afterward, without the two MemoryBIOs
 RECORD_BYTES: Final = 16 * 1024
 """The most plaintext in a TLS record. Data passes through OpenSSL in parts of this size, because a MemoryBIO never
 shrinks."""
@@ -49,7 +50,7 @@ class TlsConnection(ClientConnection):
         self._context = context
         self._session: Session | None = None  # None before the first bytes and after the last write
         self._is_established = False
-        self._handshake_bytes = 0
+        self._input_bytes = 0
         self._is_plain_http = False
         self._http2: Http2Session | None = None
 
@@ -105,7 +106,23 @@ class TlsConnection(ClientConnection):
 
     def memory_bytes(self) -> int:
         http2_bytes = 0 if self._http2 is None else self._http2.memory_bytes()
-        return super().memory_bytes() + (0 if self._session is None else SESSION_BYTES) + http2_bytes
+        return super().memory_bytes() + self._session_bytes() + http2_bytes
+
+    def _session_bytes(self) -> int:
+        if self._session is None:
+            return 0
+        if not self._is_established:
+            return HANDSHAKE_BYTES
+        # A MemoryBIO grows to 4/3 of its largest content, and OpenSSL keeps a buffer for an incomplete record.
+        return (
+            SESSION_BYTES
+            + 2 * min(self._input_bytes, RECORD_BYTES)
+            + min(self.sent_bytes, RECORD_BYTES) * 4 // 3
+        )
+
+    def idle_s(self, now: float) -> float:
+        is_idle = self._is_established and (self._http2 is None or self._http2.is_idle())
+        return super().idle_s(now) if is_idle else 0.0
 
     def is_delivering(self) -> bool:
         return super().is_delivering() or (self._http2 is not None and self._http2.is_delivering())
@@ -153,9 +170,9 @@ class TlsConnection(ClientConnection):
     def _decrypt(self, session: Session, data: bytes, parts: list[bytes]) -> bool:
         """Appends the plaintext to `parts`, and returns whether the connection stays open. Raises ssl.SSLError."""
         session.incoming.write(data)
+        self._input_bytes += len(data)
         try:
             if not self._is_established:
-                self._handshake_bytes += len(data)
                 continue_handshake(session.tls)
                 self._is_established = True
                 self.head_timeout_s = KEEPALIVE_S
@@ -166,7 +183,7 @@ class TlsConnection(ClientConnection):
                     return False
                 parts.append(part)
         except ssl.SSLWantReadError:
-            return self._is_established or self._handshake_bytes <= MAX_HANDSHAKE_BYTES
+            return self._is_established or self._input_bytes <= MAX_HANDSHAKE_BYTES
         return True
 
     def _send_pending(self, session: Session) -> None:

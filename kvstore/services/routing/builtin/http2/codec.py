@@ -99,6 +99,10 @@ class Codec:
             else:
                 self._dispatch(receiver, b"")
 
+    def may_hold_head(self) -> bool:
+        """Returns whether the library may hold decoded headers that it has not reported."""
+        return self.has_failed or self._heads.is_in_block()
+
     def encode(self, max_bytes: int, receiver: Receiver) -> bytes:
         """Returns the next output that flow control allows."""
         if not self.is_open:

@@ -20,6 +20,7 @@ _KEPT_BYTES: Final = 1024  # of a frame's payload, which begins with the method,
 _HEADERS: Final = 0x1
 _RST_STREAM: Final = 0x3
 _WINDOW_UPDATE: Final = 0x8
+_CONTINUATION: Final = 0x9
 _END_STREAM: Final = 0x1
 _END_HEADERS: Final = 0x4
 _PADDED: Final = 0x8
@@ -39,11 +40,19 @@ class PendingHeads:
         self._last_id = 0
         self._skip_bytes = _PREFACE_BYTES  # the rest of the current frame
         self._incomplete = b""  # the start of the next frame
+        self._is_head_frame = False  # whether the current frame is part of a header block
+        self._is_continued = False  # whether that block has another frame
+
+    def is_in_block(self) -> bool:
+        """Returns whether the input may end within headers or trailers."""
+        return bool(self._incomplete) or self._is_continued or (self._is_head_frame and self._skip_bytes > 0)
 
     def scan(self, part: bytes | bytearray) -> None:
         data, at = self._incomplete + part, self._skip_bytes
         while at + _FRAME_HEADER_BYTES <= len(data):
             size = data[at] << 16 | data[at + 1] << 8 | data[at + 2]
+            self._is_head_frame = data[at + 3] in (_HEADERS, _CONTINUATION)
+            self._is_continued = self._is_head_frame and not data[at + 4] & _END_HEADERS
             if data[at + 3] == _HEADERS:
                 end = at + _FRAME_HEADER_BYTES + min(size, _KEPT_BYTES)
                 if end > len(data):

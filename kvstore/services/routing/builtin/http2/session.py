@@ -41,7 +41,7 @@ DECODE_S: Final = 0.002  # decoding yields to other connections after this time
 ENCODE_BYTES: Final = 128 * 1024  # output per system call
 KERNEL_UNSENT_BYTES: Final = 256 * 1024  # a new response waits behind this much of a download in the kernel
 LARGE_HEADS: Final = 32  # the headers of all open streams may have this many times the limit for one request
-CODEC_BYTES: Final = 64 * 1024  # estimated memory of the codec's state and buffers
+CODEC_BYTES: Final = 32 * 1024  # estimated memory of the codec's state and buffers
 SHUTDOWN_S: Final = 1.0  # how long streams are still accepted after the first GOAWAY; at least a round trip
 _FIELD_OVERHEAD_BYTES: Final = 32  # RFC 9113 6.5.2
 
@@ -91,6 +91,7 @@ class Http2Session(Receiver):
         while connection.buffer or await self._receive():
             if not connection.is_writable():
                 await connection.drain(self._timeout_s)
+            had_head = self._codec.may_hold_head()
             yield_at = time.monotonic() + DECODE_S
             while connection.buffer:
                 if connection.is_ended:
@@ -98,6 +99,8 @@ class Http2Session(Receiver):
                 self._codec.decode(connection.take(DECODE_BYTES), self)
                 if time.monotonic() > yield_at:
                     break
+            if not had_head and self._codec.may_hold_head():
+                self._proxy.clients.report_growth(2 * self._max_head_bytes)
             self._schedule_flush()
             if connection.buffer:
                 await asyncio.sleep(0)
@@ -105,6 +108,10 @@ class Http2Session(Receiver):
     def is_delivering(self) -> bool:
         """Returns whether the client waits for a response, other than an event stream."""
         return self._is_client_reading() or any(stream.end_stream is None for stream in self.streams.values())
+
+    def is_idle(self) -> bool:
+        """Returns whether no request or response is under way."""
+        return not (self.streams or self._codec.may_hold_head() or self._is_client_reading())
 
     def _is_client_reading(self) -> bool:
         """Returns whether the client may still be reading a long response whose stream is closed. It sends window
@@ -135,7 +142,8 @@ class Http2Session(Receiver):
     def memory_bytes(self) -> int:
         """Estimates the memory of all streams, and of the largest headers that the codec may be receiving."""
         streams_bytes = sum([stream.memory_bytes() for stream in self.streams.values()])
-        return CODEC_BYTES + 2 * self._max_head_bytes + streams_bytes
+        head_bytes = 2 * self._max_head_bytes if self._codec.may_hold_head() else 0
+        return CODEC_BYTES + head_bytes + streams_bytes
 
     def on_request(self, stream_id: int, fields: tuple[Field, ...], is_last: bool) -> None:
         head_bytes = 0
