@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import Final
 
-from kvstore.services.routing.builtin.balance import LoadBalancer, Rotation
-from kvstore.services.routing.builtin.holding.states import Empty, RouteState, Serving
+from kvstore.services.routing.builtin.balance import LoadBalancer, Rotation, difference
+from kvstore.services.routing.builtin.holding.listed import EVERY_ROUTE, ListedRoutes
+from kvstore.services.routing.builtin.holding.states import Empty, Restarting, RouteState, Serving
 from kvstore.services.routing.builtin.route_options import RouteOptions
 from kvstore.services.routing.builtin.upstreams import Upstream
 from kvstore.services.routing.candidates import Candidates, candidates, covering_routes
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import Route
 from kvstore.shared.shares import TrafficSplit
-
-EVERY_ROUTE: Final = ""
-"""Stands for the routes of an instance that serves all routes."""
 
 log = logging.getLogger(__name__)
 
@@ -25,12 +22,17 @@ class Audience:
     """The candidates of a route, with their rotation. `options` is None unless they have route options."""
 
     def __init__(
-        self, service: str, chosen: Candidates, rotation: Rotation[Upstream], route: str = ""
+        self,
+        service: str,
+        chosen: Candidates,
+        rotation: Rotation[Upstream],
+        may_have_options: bool,
+        route: str = "",
     ) -> None:
         self.candidates = chosen
         self.is_covered = chosen.is_covered
         self.rotation = rotation
-        has_options = any(instance.has_route_options for instance in chosen.instances)
+        has_options = may_have_options and any(instance.has_route_options for instance in chosen.instances)
         self.options = RouteOptions(service, chosen.instances, route) if has_options else None
 
 
@@ -49,29 +51,27 @@ class Listings:
         self._balancer = balancer
         self._is_for_all = is_for_all
         self._hold_s = hold_s
-        self._initial = initial  # the state of a route that has no record
+        self.routes = ListedRoutes(hold_s, initial)
         self._service_state: RouteState = initial  # the state of the routes that lead to all instances
-        self._instances: Sequence[Instance] = ()
+        self._instances: list[Instance] = []
         self._split: TrafficSplit | None = None
-        self._everyone = Audience(service, candidates(None, (), None), balancer.rotation)
+        self._everyone = Audience(service, candidates(None, (), None), balancer.rotation, False)
         self._audiences: dict[str, Audience] = {}  # by route; computed on demand
         # A listed route's rotation outlasts updates, because a new one always begins with the same instance.
         self._rotations: dict[str, Rotation[Upstream]] = {}
         self._has_warned = False
-        # The routes that a usable instance or a standby lists, or has listed within the last hold_s seconds.
-        self._states: dict[str, RouteState] = {}
+        self._option_count = 0  # of the instances that have route options
 
     def update(self, instances: Sequence[Instance], split: TrafficSplit | None, now: float) -> list[Upstream]:
         """Replaces the instances, also in the balancer. Returns the upstreams that are no longer used."""
-        self._instances, self._split, self._audiences = instances, split, {}
+        removed, added = difference(self._instances, instances)
+        self.routes.update(removed, added, split, now)
+        self._option_count += len([one for one in added if one.has_route_options])
+        self._option_count -= len([one for one in removed if one.has_route_options])
+        self._instances, self._split, self._audiences = list(instances), split, {}
         everyone = candidates(None, instances, split)
-        self._everyone = Audience(self._service, everyone, self._balancer.rotation)
-        ready = [instance for instance in instances if instance.is_ready and instance.weight]
-        listed = {route for instance in ready for route in instance.routes}
-        if any(instance.serves_all_routes for instance in ready):
-            listed.add(EVERY_ROUTE)
-        self._update_states(listed, now)
-        self._rotations = {route: kept for route, kept in self._rotations.items() if route in listed}
+        self._everyone = Audience(self._service, everyone, self._balancer.rotation, self._option_count > 0)
+        self._rotations = {route: kept for route, kept in self._rotations.items() if self.routes.count(route)}
         if self._everyone.options is None or not self._everyone.options.is_redirect_disputed:
             self._has_warned = False
         unused = self._balancer.set_instances(everyone.instances, everyone.standby_ids)
@@ -79,17 +79,6 @@ class Listings:
         if is_empty != isinstance(self._service_state, Empty):
             self._service_state = Empty(now) if is_empty else Serving(now)
         return unused
-
-    def _update_states(self, listed: set[str], now: float) -> None:
-        for route in listed.union(self._states):
-            state = self.exact_state(route)
-            if route in listed:
-                if not isinstance(state, Serving):
-                    self._states[route] = Serving(now)
-            elif isinstance(state, Serving):
-                self._states[route] = Empty(now)
-            elif now >= state.since + self._hold_s:
-                del self._states[route]
 
     def warn_of_dispute(self) -> None:
         """Logs, once per dispute, that a request was not redirected because its instances disagree."""
@@ -109,27 +98,36 @@ class Listings:
         return self._everyone if audience is self._everyone or self._is_for_all(route) else audience
 
     def _new_audience(self, route: Route) -> Audience:
+        if self.routes.count(str(route)) + self.routes.count(EVERY_ROUTE) == len(self._instances):
+            return self._everyone
         chosen = candidates(route, self._instances, self._split)
         if len(chosen.instances) == len(self._instances):
             return (
-                Audience(self._service, chosen, self._balancer.rotation)
+                Audience(self._service, chosen, self._balancer.rotation, self._option_count > 0)
                 if chosen.is_covered
                 else self._everyone
             )
         rotation = self._rotations.setdefault(str(route), Rotation(self._balancer))
         rotation.assign(chosen.instances, chosen.standby_ids)
-        return Audience(self._service, chosen, rotation, str(route))
+        return Audience(self._service, chosen, rotation, self._option_count > 0, str(route))
 
-    def state(self, route: Route | None) -> RouteState:
+    def state(self, route: Route | None, now: float) -> RouteState:
         """Returns the state of a route, which the instances of a covering route may serve."""
         if route is None or self._is_for_all(route):
             return self._service_state
-        states = [self.exact_state(text) for text in (EVERY_ROUTE, *covering_routes(route))]
+        if (restart := self.restart(route, now)) is not None:
+            return restart
+        states = [self.routes.state(text) for text in (EVERY_ROUTE, *covering_routes(route))]
         for state in states:
             if isinstance(state, Serving):
                 return state
         return Empty(max([state.since for state in states]))
 
-    def exact_state(self, route: str) -> RouteState:
-        """Returns the state of a route if only the instances that list exactly this route count."""
-        return self._states.get(route, self._initial)
+    def restart(self, route: Route | None, now: float) -> Restarting | None:
+        """Returns a route's state if its requests must wait although a covering route has candidates."""
+        if route is None or not self.routes.has_restart:
+            return None
+        state = self.routes.state(str(route))
+        if isinstance(state, Restarting) and now < state.since + self._hold_s:
+            return state if self.audience(route).is_covered else None
+        return None

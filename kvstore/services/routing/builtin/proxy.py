@@ -42,6 +42,8 @@ from kvstore.services.routing.builtin.holding.states import (
     Hold,
     Moved,
     Reject,
+    Replaced,
+    Restarting,
     RouteState,
     Serving,
     decide,
@@ -233,14 +235,18 @@ class BuiltinProxy:
 
     def _exact_state(self, service: str, route: Route) -> RouteState:
         known = self.services.get(service)
-        return self._initial if known is None else known.listings.exact_state(str(route))
+        return self._initial if known is None else known.listings.routes.state(str(route))
 
     def _state(self, service: str, route: Route, awaited: str = "") -> RouteState:
         """Returns the state that a route has as a route of this service. `awaited` is as in _successor()."""
         if self._successor(route, service, awaited):
             exact = self._exact_state(service, route)
             return exact if isinstance(exact, Serving) else Covered(exact.since)
-        return self.services[service].listings.state(route) if service in self.services else self._initial
+        return (
+            self.services[service].listings.state(route, time.monotonic())
+            if service in self.services
+            else self._initial
+        )
 
     def _decide(self, exchange: Exchange, state: RouteState | None) -> Forward | Hold | Reject:
         now = time.monotonic()
@@ -268,7 +274,7 @@ class BuiltinProxy:
             if await self._hold(exchange, client, service, decision):
                 return True
             self.clients.warn(f"{gap.status}: {gap.text}, and no more requests can be held")
-        elif not service and self._match(exchange.request)[1]:
+        elif isinstance(decision, Forward) or (not service and self._match(exchange.request)[1]):
             return True  # The gap has just ended, and a less specific route applies again.
         elif gap.detail:
             log.warning("%d: %s %s", gap.status, gap.text, gap.detail)
@@ -289,8 +295,12 @@ class BuiltinProxy:
 
     def _is_replaced(self, moved: Route, covering: Route, service: str) -> bool:
         """Returns whether a service's less specific route has taken the place of a route that has no owner."""
-        cover = self._exact_state(service, covering)
-        return isinstance(cover, Serving) and cover.since >= self._moved_routes.states[moved].since
+        own, cover = self._exact_state(service, moved), self._exact_state(service, covering)
+        if not isinstance(cover, Serving) or isinstance(own, Restarting):
+            return False
+        if isinstance(own, Serving) and own.since > cover.since:
+            return False  # The route's instance is back, and its claim follows.
+        return isinstance(own, Replaced) or cover.since >= self._moved_routes.states[moved].since
 
     def may_idle(self, client: Client) -> bool:
         """Returns whether a client's connection may stay open without a request in progress."""

@@ -168,7 +168,7 @@ class Upstream(Candidate):
             self._start_drain_timer()
 
     def updated(self) -> None:
-        """Called after each update of the instance set that still contains this instance."""
+        """Called when the instance's record has changed."""
         if not self.instance.is_ready:
             self._start_drain_timer()
         elif self._drain_timer is not None:

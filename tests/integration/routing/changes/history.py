@@ -4,7 +4,7 @@ import copy
 import itertools
 import random
 
-from tests.integration.routing.changes.model import CANARY, LOCAL_ZONE, REMOTE_ZONE, Replica, Site
+from tests.integration.routing.changes.model import CANARY, LOCAL_ZONE, REMOTE_ZONE, Replica, Site, best_match
 
 HOST, WILDCARD, OTHER_HOST = "www.shop.example", "*.shop.example", "admin.example"
 PATHS = (f"{HOST}/api", f"{HOST}/api/v2")
@@ -20,17 +20,18 @@ class History:
 
     def __init__(self, seed):
         self.rng = random.Random(seed)
+        self.restart_rng = random.Random(seed)
         self.numbers = itertools.count(1)
         self.site = Site()
 
     def steps(self, rounds):
         """Yields each write's description and the resulting Site. The history begins with a canary release that changes
-        the routes. Each round then has every kind of change, in a random order."""
+        the routes. Each round then has every kind of change, in a random order, and ends with a restart."""
         kinds = [self.add_route, self.drop_route, self.move_route, self.replace, self.shift]
         kinds += [self.drain, self.change_zone]
         changes = [self.release_canary]
         for _ in range(rounds):
-            changes += self.rng.sample(kinds, len(kinds))
+            changes += [*self.rng.sample(kinds, len(kinds)), self.restart]
         for change in changes:
             for description in change():
                 yield description, copy.deepcopy(self.site)
@@ -43,7 +44,11 @@ class History:
         self._start("office", [OTHER_HOST])
         self.site.claims = [("shop", HOST), ("shop", old_path), ("office", OTHER_HOST)]
         self.site.splits["shop"] = 0
+        api = self._start("shop", [new_path])
+        self.site.claims.append(("shop", new_path))
         yield "start the site"
+        yield from self.restart(api)
+        yield from self._remove(api)
         canary = self._start("shop", [HOST, new_path, WILDCARD], CANARY)
         yield f"start {canary}"
         yield from self._claim("shop", canary.routes)
@@ -82,8 +87,28 @@ class History:
         yield f"start {new}"
         yield from self._claim(new.service, routes)
         if len(self.site.replicas_of(old.service)) == MAX_REPLICAS or self.rng.random() < 0.5:
-            self.site.replicas.remove(old)
-            yield f"stop {old.name}"
+            yield from self._remove(old)
+
+    def restart(self, replica=None):
+        replica = replica or self.restart_rng.choice(self.site.replicas)
+        index, self.site.held = self.site.replicas.index(replica), self.site.held_without(replica)
+        del self.site.replicas[index]
+        yield f"stop {replica.name} for a restart"
+        self.site.replicas.insert(index, replica)
+        self.site.held = ()
+        yield f"start {replica.name} again"
+
+    def _remove(self, replica):
+        """Stops a replica for good, after a drain if it has a route of its own."""
+        others = [
+            one for one in self.site.replicas_of(replica.service) if one != replica and not one.is_drained
+        ]
+        own = set(replica.routes).difference(*(one.routes for one in others))
+        if not replica.is_drained and any(not best_match(set(replica.routes) - {one}, one) for one in own):
+            replica.is_drained = True
+            yield f"drain {replica.name}"
+        self.site.replicas.remove(replica)
+        yield f"stop {replica.name}"
 
     def shift(self):
         service = self.rng.choice(self.site.replicas).service

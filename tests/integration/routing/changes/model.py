@@ -39,6 +39,7 @@ class Site:
     replicas: list = field(default_factory=list)
     claims: list = field(default_factory=list)  # (service, route), oldest first
     splits: dict = field(default_factory=dict)  # the canary's percentage, by service
+    held: tuple = ()  # the routes whose requests wait for a restart, if the proxy can hold requests
 
     def replicas_of(self, service):
         return [replica for replica in self.replicas if replica.service == service]
@@ -49,6 +50,8 @@ class Site:
     def candidates(self, url):
         """Returns the replicas that rules 1 to 3 select."""
         route = best_match([route for _, route in self.claims], url)
+        if route in self.held:
+            return []
         ready = [replica for replica in self.replicas_of(self.owner(route)) if not replica.is_drained]
         usable = [replica for replica in ready if self._percent(replica) != 0]
         standbys = [replica for replica in ready if replica not in usable]
@@ -56,6 +59,21 @@ class Site:
             if best := best_match([listed for one in group for listed in one.routes or [route]], route):
                 return [one for one in group if best in (one.routes or [route])]
         return []
+
+    def held_without(self, replica):
+        """Returns the routes that the built-in proxy holds if this replica stops."""
+        others = [one for one in self.replicas_of(replica.service) if one != replica and not one.is_drained]
+        if replica.is_drained or self._percent(replica) == 0:
+            return ()
+        if any(not one.routes and self._percent(one) != 0 for one in others):
+            return ()
+        return tuple(
+            route
+            for route in replica.routes
+            if self.owner(route) == replica.service
+            and not any(route in one.routes for one in others)
+            and not any(covers(listed, route) for listed in replica.routes if listed != route)
+        )
 
     def shares(self, url, min_local_share):
         """Returns the fraction of new sessions that rule 4 gives each replica, by name. The proxy stays in its zone if

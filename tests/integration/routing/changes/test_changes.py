@@ -2,6 +2,7 @@
 
 - No request reaches an instance that is a candidate neither before nor after the change in progress.
 - No request fails or is held if its URL has a candidate both before and after that change.
+- While the only instance of a path restarts, no instance of a covering route gets its requests.
 - After each change, new sessions are distributed as the split and the zones require.
 - A session stays on its instance, on every route of the host for which that instance is a candidate.
 
@@ -85,5 +86,7 @@ async def test_requests_reach_exactly_the_candidates_during_changes(env, tmp_pat
         traffic = Traffic(http, proxy.url, ABILITIES[name], seed)
         for description, site in History(seed).steps(rounds):
             print(description)  # pytest shows the history if the test fails.
+            if not ABILITIES[name].holds_requests:
+                site.held = ()
             await traffic.follow(publisher, site)
     assert bool(traffic.kept_session_count) == ABILITIES[name].has_sessions

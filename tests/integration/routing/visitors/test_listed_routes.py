@@ -11,8 +11,10 @@ from kvstore.services.routing.builtin.retry import RetryBudget
 from kvstore.services.routing.builtin.startup.details import served_sites
 from kvstore.services.routing.builtin.upstreams import Timeouts
 from kvstore.services.routing.directory import Directory
+from kvstore.shared.instance import State
 from kvstore.shared.routes import Claim, RouteTable, parse_route
 from kvstore.shared.shares import TrafficSplit
+from kvstore.shared.system.local_instances import WITHDRAWN
 from tests.support.routing.instances import close_immediately, local_proxy, name_responder
 from tests.support.tcp_server import busy_server
 from tools.launcher.ports import free_ports
@@ -83,7 +85,7 @@ async def test_a_request_is_held_although_another_route_has_an_instance(routes, 
     options = {"only_service": "", "hold_s": 60.0, "retry_budget": budget}
     async with local_proxy(closed, closed, name_responder("c"), **options) as local:
         list_routes(local, *routes)
-        state = local.proxy.services["web"].listings.state(parse_route(SHOP))
+        state = local.proxy.services["web"].listings.state(parse_route(SHOP), 0.0)
         assert isinstance(state, Serving) == (SHOP in routes)
         requests = [asyncio.create_task(visit(local, SHOP)) for _ in range(2)]
         await until(lambda: local.proxy.held.count + sum(request.done() for request in requests) == 2)
@@ -147,6 +149,50 @@ async def test_the_covering_route_serves_if_the_start_takes_too_long(hold_s):
     async with local_proxy(name_responder("a"), only_service="", hold_s=hold_s) as local:
         deploy(local, BOTH, {"web/a": [SHOP]}, starting_routes={"web": {API}})
         assert await visit(local, API) == "a"
+
+
+SEPARATE = {"web/a": [SHOP], "web/b": [API]}
+
+
+@pytest.mark.parametrize("owners", [BOTH, {SHOP: "web"}], ids=["claimed", "released"])
+@pytest.mark.parametrize(("name", "route"), [("b", API), ("c", API), ("b", SHOP), ("c", SHOP)])
+async def test_a_separate_path_is_held_until_its_instance_returns_or_is_replaced(owners, name, route):
+    async with local_proxy(*map(name_responder, "abc"), only_service="", hold_s=60.0) as local:
+        deploy(local, BOTH, SEPARATE)
+        for listed in ({"web/a": [SHOP]}, {}, {"web/a": [SHOP]}):  # The front end restarts too.
+            deploy(local, owners, listed)
+        request = await held_visit(local, API)
+        for claims in (owners, BOTH if route == API else owners):
+            deploy(local, claims, {"web/a": [SHOP], f"web/{name}": [route]})
+            assert await visit(local, SHOP) in ("a", name)
+        assert await request in ({name} if route == API else {"a", name})
+
+
+@pytest.mark.parametrize("owners", [BOTH, {SHOP: "web"}], ids=["claimed", "released"])
+@pytest.mark.parametrize(
+    ("change", "hold_s"), [({"state": State.DRAINING}, 60.0), ({"weight": 0}, 60.0), ({}, 0.1), ({}, 0.0)]
+)
+async def test_a_separate_path_is_covered_after_a_drain_or_the_time_limit(owners, change, hold_s):
+    async with local_proxy(*map(name_responder, "ab"), only_service="", hold_s=hold_s) as local:
+        deploy(local, BOTH, SEPARATE)
+        local.instances["b"] = replace(local.instances["b"], **change)
+        deploy(local, BOTH, SEPARATE)
+        deploy(local, owners, {"web/a": [SHOP]})
+        assert await visit(local, API) == "a"
+
+
+async def test_a_request_is_held_if_its_instance_is_withdrawn_while_it_connects():
+    with busy_server() as (_, address):
+        options = {"only_service": "", "hold_s": 60.0, "timeouts": TIMEOUTS}
+        async with local_proxy(name_responder("a"), address, name_responder("c"), **options) as local:
+            deploy(local, BOTH, SEPARATE)
+            request = asyncio.create_task(visit(local, API))
+            await until(lambda: any(one.in_flight_count for one in local.proxy.upstreams))
+            local.instances["b"] = replace(local.instances["b"], state=State.DRAINING, answer=WITHDRAWN)
+            deploy(local, BOTH, SEPARATE)
+            await until(lambda: local.proxy.held.count or request.done())
+            deploy(local, BOTH, {"web/a": [SHOP], "web/c": [API]})
+            assert await request == "c"
 
 
 async def test_only_a_route_that_appears_during_the_gap_replaces_a_removed_route():

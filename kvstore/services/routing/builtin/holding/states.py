@@ -24,6 +24,19 @@ class Empty(RouteState):
     """The route has no candidate."""
 
 
+class Restarting(Empty):
+    """The route has lost instances that listed no covering route. They were a separate application, whose requests
+    must not go to the instances of a covering route."""
+
+    def __init__(self, since: float, instance_ids: set[str]) -> None:
+        super().__init__(since)
+        self.instance_ids = instance_ids
+
+
+class Replaced(Empty):
+    """The route was Restarting, but has since been left to a covering route."""
+
+
 class Refusing(RouteState):
     """The route's candidates accept no connection, and are worth another attempt after `retry_s`."""
 
@@ -72,7 +85,7 @@ def decide(
     lasts longer than `hold_s`. If the route has `moved`, its gap began no earlier than under its previous owner."""
     if state is None:
         return Reject()
-    if isinstance(state, Serving):
+    if isinstance(state, Serving) or (isinstance(state, Restarting) and now >= state.since + hold_s):
         return Forward()
     since = state.since if moved is None or isinstance(state, Covered) else max(state.since, moved.since)
     until = min(since, held_since) + hold_s
