@@ -28,6 +28,7 @@ from kvstore.client.errors import (
 from kvstore.member.api.services.watch import BUFFER_BYTES_MAX, CODE_NAMES, send_events
 from kvstore.member.state.watch.watcher import Watcher
 from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchResponse
+from kvstore.relay.login_stream import LoginStream
 from kvstore.relay.upstream import as_client_error
 from kvstore.relay.watch_source import EventOptions, WatchSource
 from kvstore.rpc import Status
@@ -58,6 +59,7 @@ class ClientWatch:
         self._encoded_id = WatchResponse(watch_id=watch_id).SerializeToString()
         self._next_revision = request.start_revision  # not updated while the watch is attached
         self._header_revision = 0  # Clients take a header that goes back for a restored store.
+        self._login: LoginStream | None = None  # set once the stream's token has been rejected
         self._watcher: Watcher | None = None
         loop = asyncio.get_running_loop()
         self._interrupted: asyncio.Future[None] = loop.create_future()
@@ -69,7 +71,11 @@ class ClientWatch:
     async def _run(self) -> None:
         try:
             while True:
-                await self._use_next_source()
+                try:
+                    await self._use_next_source()
+                except (InvalidAuthToken, AuthStoreOld):
+                    if not self._switch_to_login_stream():
+                        raise
         except Exception as error:
             self._report(as_client_error(error))
         finally:
@@ -77,9 +83,23 @@ class ClientWatch:
             if not self.confirmed.done():
                 self.confirmed.set_result(False)
 
+    def _switch_to_login_stream(self) -> bool:
+        """Lets a stream that has outlived its token keep its user. Returns whether the watch should try again."""
+        login = self._pool.logins.get(self.source.token)
+        if (
+            not self._stream.revision
+            or login is None
+            or login.stream is None
+            or self.source.token == login.alias
+        ):
+            return False
+        self._pool.stop_sharing(login.token)
+        self._login = login
+        return True
+
     async def _use_next_source(self) -> None:
         """Serves the watch until it needs another source. Raises the ClientError that ends the watch."""
-        token, request = self._stream.token, self._request
+        token, request = self._login.alias if self._login else self._stream.token, self._request
         self._interrupted = asyncio.get_running_loop().create_future()
         self.source = live = self._pool.open(token, request.key, request.range_end)
         with self._subscribed(live):
@@ -165,8 +185,7 @@ class ClientWatch:
         """Tells the client why the watch has ended."""
         stream = self._stream
         if self._has_outlived_token(error):
-            # A member keeps a stream's user after its token has expired, but the proxy cannot open a new upstream watch
-            # with that token. After this status, clients log in again and resume their watches.
+            # No member knows the stream's user any more. After this status, clients log in and resume their watches.
             self._pool.stop_sharing(stream.token)
             stream.end(Status.UNAVAILABLE, TOKEN_EXPIRED)
         elif not self.confirmed.done():
@@ -181,7 +200,11 @@ class ClientWatch:
     def _has_outlived_token(self, error: ClientError) -> bool:
         """Returns whether the cluster rejects a token that was valid earlier on this stream."""
         if isinstance(error, (InvalidAuthToken, AuthStoreOld)):
-            return self._stream.revision > 0
+            # etcd checks the token of each new watch, even on an open stream. Its rejection ends no other watch.
+            is_rejected = (
+                self._login is not None and self._login.stream is not None and not self.confirmed.done()
+            )
+            return self._stream.revision > 0 and not is_rejected
         # Older versions of etcd report an expired token as a missing permission (etcd issue 12385).
         is_denied = (
             isinstance(error, WatchCanceled)

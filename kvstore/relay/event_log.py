@@ -48,10 +48,11 @@ class EventLog:
         if prev is not None:
             self._previous[record_id] = prev
 
-    def trim(self) -> None:
-        """Drops the oldest revisions, each with all of its events, until the log fits into BYTES_MAX."""
+    def trim(self, *, entirely: bool = False) -> None:
+        """Drops the oldest revisions, each with all of its events, until the log fits into BYTES_MAX or, with
+        `entirely`, is empty."""
         records = self._records
-        while self._bytes > BYTES_MAX:
+        while self._bytes > (0 if entirely else BYTES_MAX):
             revision = main_of(records[self._first])
             while self._first < len(records) and main_of(records[self._first]) == revision:
                 record, records[self._first] = records[self._first], b""

@@ -13,9 +13,12 @@ from typing import Any, Final, Self, cast
 
 from google.protobuf.message import DecodeError
 
-from kvstore.client import Client, ClientError
-from kvstore.client.rpc.methods import Method
+from kvstore.client import ClientError
+from kvstore.client.errors import ConnectionLost
+from kvstore.client.rpc.methods import ANNOUNCE, Method
 from kvstore.client.transport.stream import Stream
+from kvstore.pb.readiness_pb2 import AnnounceResponse
+from kvstore.relay.failover import LATE_S, ResponseTimer
 from kvstore.relay.namespace import METHODS, Namespace
 from kvstore.relay.upstream import (
     Upstream,
@@ -23,6 +26,7 @@ from kvstore.relay.upstream import (
     forwarded_metadata,
     open_stream,
     requires_leader,
+    token_of,
 )
 from kvstore.rpc import Status, StreamCall, StreamMethod, UnaryCall, UnaryMethod
 
@@ -48,6 +52,9 @@ READS: Final = frozenset(  # unary methods that change nothing
 )
 READ_TIMEOUT_S: Final = 30.0  # for reads without a deadline
 WRITE_TIMEOUT_S: Final = 86_400.0  # for writes without a deadline; Lock and Campaign may wait for hours
+HANDOVER_S: Final = (
+    5.0  # for an announcer to reconnect, before the end of its old stream removes the instance
+)
 BUFFER_BYTES_MAX: Final = 4 << 20  # unsent bytes per client, above which reading from the cluster pauses
 
 
@@ -78,8 +85,8 @@ class Forwarder:
     def method(self, path: str) -> UnaryMethod | StreamMethod:
         """Returns the handler that forwards the RPCs of this method."""
         if METHODS[path].client_streaming or METHODS[path].server_streaming:
-            client, namespace = self._upstream.default, self._namespace
-            return StreamMethod(lambda call: ForwardedStream(client, path, call, namespace))
+            kind = AnnounceStream if path == ANNOUNCE.path else ForwardedStream
+            return StreamMethod(lambda call: kind(self._upstream, path, call, self._namespace))
         return self.unary(path)
 
     def unary(self, path: str) -> UnaryMethod:
@@ -106,6 +113,8 @@ class Forwarder:
         if call.deadline is not None:
             timeout_s = call.deadline - clock()
         message, metadata = Encoded(request), forwarded_metadata(call.metadata)
+        # The timer outlasts a canceled RPC, because a client may give up on a hung member before LATE_S.
+        late_timer = asyncio.get_running_loop().call_later(LATE_S, self._upstream.failover.suspect)
         try:
             if is_read:
                 response = await caller.read(
@@ -128,14 +137,16 @@ class Forwarder:
             call.fail(code, client_error.message)
         else:
             call.reply(response)
+            self._upstream.tokens.used(token_of(call.metadata))
+        late_timer.cancel()
 
 
 class ForwardedStream:
     """One forwarded stream. If the stream to the member breaks, the client's stream fails too, because only the client
     knows how to resume."""
 
-    def __init__(self, client: Client, path: str, call: StreamCall, namespace: Namespace) -> None:
-        self._client = client
+    def __init__(self, upstream: Upstream, path: str, call: StreamCall, namespace: Namespace) -> None:
+        self._client = upstream.default
         self._path = path
         self._namespace = namespace
         self._method = method_of(path)
@@ -153,7 +164,7 @@ class ForwardedStream:
                 self._client, self._method, forwarded_metadata(metadata), requires_leader(metadata)
             )
             for message in self._unsent:
-                stream.put(Encoded(message))
+                self._put(stream, message)
             if self._is_half_closed:
                 stream.half_close()
             self._unsent.clear()
@@ -161,9 +172,11 @@ class ForwardedStream:
                 while self._call.buffered_bytes > BUFFER_BYTES_MAX:
                     self._drained.clear()
                     await self._drained.wait()
-                self._call.send(self._namespace.response(self._path, response))
+                self._respond(response)
         except Exception as error:
             client_error = as_client_error(error)
+            if self._stream is not None and client_error.elsewhere:
+                self._client.caller.note(self._stream.endpoint, client_error)
             self._call.finish(client_error.code, client_error.message)
         else:
             self._call.finish()
@@ -179,7 +192,13 @@ class ForwardedStream:
             self._unsent.append(data)
             return
         with contextlib.suppress(ClientError):  # the reading side reports how the stream ended
-            self._stream.put(Encoded(data))
+            self._put(self._stream, data)
+
+    def _put(self, stream: Stream[Any, Any], request: bytes) -> None:
+        stream.put(Encoded(request))
+
+    def _respond(self, response: bytes) -> None:
+        self._call.send(self._namespace.response(self._path, response))
 
     def half_closed(self) -> None:
         self._is_half_closed = True
@@ -193,6 +212,34 @@ class ForwardedStream:
 
     def drained(self) -> None:
         self._drained.set()
+
+
+class AnnounceStream(ForwardedStream):
+    """An announcer's stream, which fails if its member has failed, so that the announcer reconnects within its TTL."""
+
+    def __init__(self, upstream: Upstream, path: str, call: StreamCall, namespace: Namespace) -> None:
+        super().__init__(upstream, path, call, namespace)
+        self._late_s = LATE_S
+        self._timer = ResponseTimer(upstream.failover, self._leave)
+        self._task.add_done_callback(lambda _: self._timer.stop())
+
+    def _put(self, stream: Stream[Any, Any], request: bytes) -> None:
+        super()._put(stream, request)
+        self._timer.start(stream, self._late_s)
+
+    def _respond(self, response: bytes) -> None:
+        super()._respond(response)
+        self._timer.responded(self._stream)
+        # An announcer without a proxy also waits for a sixth of its TTL.
+        self._late_s = AnnounceResponse.FromString(response).ttl_ms / 6000 or self._late_s
+
+    async def _leave(self, stream: Stream[Any, Any]) -> None:
+        error = ConnectionLost(f"kvstore: the member at {stream.endpoint.name} does not respond")
+        self._client.caller.note(stream.endpoint, error)
+        self._stream = None
+        self._task.cancel()
+        self._call.finish(error.code, error.message)
+        asyncio.get_running_loop().call_later(HANDOVER_S, stream.cancel)
 
 
 def _cancel(task: asyncio.Task[None]) -> None:

@@ -15,11 +15,23 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from kvstore.client import Client, ClientError
+from kvstore import errors
+from kvstore.client import Client, ClientError, NoLeader
 from kvstore.client.rpc.methods import LEASE_KEEP_ALIVE
 from kvstore.client.transport.stream import Stream
 from kvstore.pb.etcdserverpb_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse
-from kvstore.relay.upstream import IDLE_S, IdleTimer, Upstream, as_client_error, open_stream, repeat, token_of
+from kvstore.relay.failover import Failover, ResponseTimer, can_reopen_streams
+from kvstore.relay.source_pool import NO_LEADER_AFTER_S
+from kvstore.relay.upstream import (
+    IDLE_S,
+    IdleTimer,
+    Upstream,
+    as_client_error,
+    open_stream,
+    repeat,
+    requires_leader,
+    token_of,
+)
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
 from kvstore.shared.backoff import Backoff
 
@@ -29,7 +41,7 @@ BACKOFF_S: Final = (0.05, 1.0)  # initial and maximum delay between attempts to 
 class SharedStream:
     """A shared upstream stream. Whenever it breaks, it is reopened and the pending requests are sent again."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, failover: Failover) -> None:
         self.clients: set[RenewalStream] = set()
         self.idle = IdleTimer()
         self._client = client
@@ -37,6 +49,8 @@ class SharedStream:
         self._in_flight: dict[int, list[RenewalStream]] = {}
         self._unsent: dict[int, list[RenewalStream]] = {}
         self._stream: Stream[Any, Any] | None = None
+        self._timer = ResponseTimer(failover, self._leave)
+        self._failing_since: float | None = None  # when an attempt to send the waiting renewals first failed
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     def renew(self, lease_id: int, client: RenewalStream) -> None:
@@ -47,6 +61,7 @@ class SharedStream:
         if self._stream is None or lease_id in self._in_flight or lease_id not in self._unsent:
             return
         self._in_flight[lease_id] = self._unsent.pop(lease_id)
+        self._timer.start(self._stream)
         # If the stream has ended, _run() sends the request on the next one.
         with contextlib.suppress(ClientError):
             self._stream.put(LeaseKeepAliveRequest(ID=lease_id))
@@ -62,13 +77,36 @@ class SharedStream:
                     self._deliver_response(await self._stream.read(None))
                     backoff.reset()
             except Exception as error:
-                self._drop_stream()
                 client_error = as_client_error(error)
-                if not client_error.elsewhere:  # Retrying on another member would not help.
+                if self._stream is not None and client_error.elsewhere:
+                    self._client.caller.note(self._stream.endpoint, client_error)
+                self._drop_stream()
+                if client_error.elsewhere:
+                    self._report_outage()
+                else:  # Retrying on another member would not help.
                     self._fail(client_error)
             await asyncio.sleep(backoff.next_s())
 
+    async def _leave(self, stream: Stream[Any, Any]) -> None:
+        """Leaves a failed member. A stream that has outlived its token cannot be replaced, so it waits for the member
+        for as long as its clients do."""
+        is_abandoned = any(not self.clients.issuperset(waiting) for waiting in self._in_flight.values())
+        if is_abandoned or await can_reopen_streams(self._client):
+            stream.cancel()
+
+    def _report_outage(self) -> None:
+        """Ends the streams that require a leader once renewals have failed for NO_LEADER_AFTER_S."""
+        now = asyncio.get_running_loop().time()
+        if self._failing_since is None:
+            self._failing_since = now if self._unsent else None
+        elif now - self._failing_since > NO_LEADER_AFTER_S:
+            for client in [client for client in self.clients if client.requires_leader]:
+                client.fail(NoLeader(errors.NoLeader.text))
+            for waiting in self._unsent.values():  # Clients reconnect throughout the outage.
+                waiting[:] = [client for client in waiting if client in self.clients]
+
     def _drop_stream(self) -> None:
+        self._timer.stop()
         self._stream = None
         for lease_id, clients in self._in_flight.items():
             self._unsent[lease_id] = clients + self._unsent.get(lease_id, [])
@@ -78,14 +116,20 @@ class SharedStream:
         encoded = response.SerializeToString()
         for client in self._in_flight.pop(response.ID, ()):
             client.answer(encoded)
+        self._failing_since = None
+        self._timer.responded(self._stream)
+        if self._in_flight and self._stream is not None:
+            self._timer.start(self._stream)
         self._send_next(response.ID)
 
     def _fail(self, problem: ClientError) -> None:
+        self._failing_since = None
         waiting_clients, self._unsent = self._unsent, {}
         for client in {client for waiting in waiting_clients.values() for client in waiting}:
             client.fail(problem)
 
     async def close(self) -> None:
+        self._timer.stop()
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
 
@@ -107,7 +151,7 @@ class LeaseRenewals:
     def open(self, call: StreamCall) -> RenewalStream:
         token = token_of(call.metadata)
         if token not in self._shared:
-            self._shared[token] = SharedStream(self._upstream.acquire(token))
+            self._shared[token] = SharedStream(self._upstream.acquire(token), self._upstream.failover)
         return RenewalStream(self._shared[token], call)
 
     async def run(self) -> None:
@@ -129,6 +173,7 @@ class RenewalStream:
     """One client's stream."""
 
     def __init__(self, shared: SharedStream, call: StreamCall) -> None:
+        self.requires_leader = requires_leader(call.metadata)
         self._shared = shared
         self._call = call
         self._unanswered_count = 0

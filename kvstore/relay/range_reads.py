@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import bisect
+import contextlib
+from collections.abc import Coroutine
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -17,6 +19,7 @@ from kvstore.client import ClientError, Event, KeyValue
 from kvstore.client.rpc.methods import RANGE
 from kvstore.member.state.encoding.protobuf import varint
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
+from kvstore.relay.failover import LATE_S
 from kvstore.relay.forwarding import READ_TIMEOUT_S, Forwarder
 from kvstore.relay.source_pool import SourcePool
 from kvstore.relay.upstream import as_client_error, token_of
@@ -28,6 +31,7 @@ COUNT_WINDOW_S: Final = 60.0
 COUNTED_RANGES_MAX: Final = 1000  # all counts are reset when this many ranges are tracked
 CACHE_BYTES_MAX: Final = 64 << 20  # larger ranges are not cached
 TOO_LARGE_RETRY_S: Final = 600.0  # delay before trying again to cache a range that was too large
+TOKEN_TRUST_S: Final = 0.5  # between checks of a token that reads an unchanged cache; each restarts its TTL
 PAGE_KEYS: Final = 5000  # keys per request while loading a cache
 # Protobuf tags of RangeResponse. _MORE also includes the field's value, true.
 _KVS, _MORE, _COUNT = b"\x12", b"\x18\x01", b"\x20"
@@ -49,6 +53,10 @@ class RangeCache:
         self._events_before_load: list[Event] | None = []  # None after load()
         self.bytes = 0  # total size of the keys and values
         self.is_complete = False
+        self.token_check = (
+            0,
+            0.0,
+        )  # the revision that the token may read without another check, and until when
         self.waiting: list[tuple[UnaryCall, bytes]] = []  # reads that came before load(), with their requests
 
     def load(self, kvs: list[KeyValue], revision: int) -> None:
@@ -91,6 +99,10 @@ class RangeCache:
     def revision(self) -> int:
         """The cluster's revision that the content corresponds to."""
         return max(self._read_revision, self._source.revision)
+
+    def needs_token_check(self) -> bool:
+        revision, trusted_until = self.token_check
+        return self.revision > revision or asyncio.get_running_loop().time() > trusted_until
 
     def answer(self, request: RangeRequest) -> bytes:
         """Returns the encoded RangeResponse for the request."""
@@ -140,7 +152,7 @@ class RangeReads:
         self._pool = pool
         self._read_counts: dict[Range, tuple[int, float]] = {}  # (count, start of the window)
         self._retry_at: dict[Range, float] = {}  # for ranges that were too large to cache
-        self._load_tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         self.hits = 0  # reads answered from a cache
 
     def methods(self) -> Methods:
@@ -158,10 +170,12 @@ class RangeReads:
             cache = source.cache if source is not None else None
             if source is not None and isinstance(cache, RangeCache):
                 source.idle.reset()
-                if cache.is_complete:
-                    self._answer(call, cache, request)
-                else:
+                if not cache.is_complete:
                     cache.waiting.append((call, data))
+                elif token and source.is_connected and cache.needs_token_check():
+                    self._spawn(self._answer_after_check(call, source, cache, request))
+                else:
+                    self._answer(call, cache, request)
                 return
             if (
                 cache is None
@@ -174,6 +188,22 @@ class RangeReads:
     def _answer(self, call: UnaryCall, cache: RangeCache, request: RangeRequest) -> None:
         self.hits += 1
         call.reply(cache.answer(request))
+
+    async def _answer_after_check(
+        self, call: UnaryCall, source: WatchSource, cache: RangeCache, request: RangeRequest
+    ) -> None:
+        """Responds with values that predate a check of the token, because the cache's watch outlives the token."""
+        revision, response = cache.revision, cache.answer(request)
+        # A hung member must not hold up the values that the token was already allowed to read.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None if revision > cache.token_check[0] else LATE_S):
+                await self._pool.check_token(source.token)
+        if source.is_shared:
+            cache.token_check = revision, asyncio.get_running_loop().time() + TOKEN_TRUST_S
+            self.hits += 1
+            call.reply(response)
+        else:
+            self._forward(call, request.SerializeToString())
 
     def _is_too_large(self, token: str, range_: WatchSource | RangeRequest) -> bool:
         """Returns whether the range was too large to cache within the last TOO_LARGE_RETRY_S."""
@@ -194,9 +224,12 @@ class RangeReads:
     def _start_caching(self, token: str, request: RangeRequest) -> None:
         source = self._pool.open(token, request.key, request.range_end)
         source.cache = cache = RangeCache(source)
-        task = asyncio.get_running_loop().create_task(self._load(source, cache))
-        self._load_tasks.add(task)
-        task.add_done_callback(self._load_tasks.discard)
+        self._spawn(self._load(source, cache))
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def _load(self, source: WatchSource, cache: RangeCache) -> None:
         source.users += 1  # keeps the source open

@@ -67,7 +67,9 @@ class Relay:
         }
 
     async def run(self) -> None:
-        await asyncio.gather(self.watches.run(), self.renewals.run(), self.proxy_list.run())
+        await asyncio.gather(
+            self.watches.run(), self.renewals.run(), self.proxy_list.run(), self.upstream.run()
+        )
 
     async def close(self) -> None:
         await self.pool.close()

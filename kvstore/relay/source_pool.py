@@ -14,6 +14,8 @@ from kvstore.client.errors import AuthStoreOld, ClientError, InvalidAuthToken
 from kvstore.client.rpc.methods import WATCH
 from kvstore.member.state.watch.range_map import RangeMap
 from kvstore.pb.etcdserverpb_pb2 import WatchProgressRequest, WatchRequest
+from kvstore.relay.failover import LATE_S, can_reopen_streams
+from kvstore.relay.login_stream import LoginStream
 from kvstore.relay.namespace import Namespace
 from kvstore.relay.upstream import Upstream, open_stream
 from kvstore.relay.watch_source import ALL_EVENTS, PROGRESS_TIMEOUT_S, EventOptions, WatchSource
@@ -35,6 +37,7 @@ class SourcePool:
         self._namespace = namespace
         self._sources: dict[str, dict[WatchSource, None]] = {}  # by token
         self._sources_by_range: dict[str, RangeMap[WatchSource]] = {}  # the same sources, by token
+        self.logins: dict[str, LoginStream] = {}  # each by its token and by its alias
         self._token_checks: dict[str, asyncio.Task[None]] = {}
         self.disconnected_at: dict[WatchSource, float] = {}  # when each live source lost its member
         self._is_cluster_unreachable = False  # whether a source has been disconnected for NO_LEADER_AFTER_S
@@ -81,6 +84,8 @@ class SourcePool:
     async def check_token(self, token: str) -> None:
         """Stops sharing a token's sources if the token is no longer valid. A source outlives its token, but a new
         stream must not get events with it. Concurrent calls share a request."""
+        if token in self._token_checks:  # A request in flight may predate a change of the password.
+            await asyncio.shield(self._token_checks[token])
         if not token or token not in self._sources:
             return
         if token not in self._token_checks:
@@ -90,14 +95,17 @@ class SourcePool:
 
     async def _check_token(self, token: str, key: bytes) -> None:
         client = self._upstream.acquire(token)
+        late_timer = asyncio.get_running_loop().call_later(LATE_S, self._upstream.failover.suspect)
         try:
             async with asyncio.timeout(TOKEN_CHECK_TIMEOUT_S):
                 await client.get(key, serializable=True, count_only=True)
+            self._upstream.tokens.used(token)
         except (InvalidAuthToken, AuthStoreOld):
             self.stop_sharing(token)
         except (ClientError, TimeoutError):
             pass  # Other errors say nothing about the token.
         finally:
+            late_timer.cancel()
             del self._token_checks[token]
             await self._upstream.release(token)
 
@@ -114,8 +122,12 @@ class SourcePool:
     def _add(
         self, token: str, key: bytes, range_end: bytes, revision: int, options: EventOptions
     ) -> WatchSource:
-        client = self._upstream.acquire(token)
-        source = WatchSource(client, token, key, range_end, revision, self._namespace, options)
+        if token and token not in self.logins:
+            login = LoginStream(self._upstream.acquire(token), token, self._namespace.prefix + key)
+            self.logins[token] = self.logins[login.alias] = login
+        client = self.logins[token].client if token else self._upstream.default
+        spare = self.logins[token] if token and token == self.logins[token].alias else None
+        source = WatchSource(client, token, key, range_end, revision, self._namespace, options, spare)
         self._sources.setdefault(token, {})[source] = None
         self._sources_by_range.setdefault(token, RangeMap()).add(key, range_end, source)
         return source
@@ -144,6 +156,25 @@ class SourcePool:
         elif was_unreachable and not self._is_cluster_unreachable:
             log.info("a member can be reached again: watches have resumed")
 
+    async def leave_failed_members(self, now: float) -> None:
+        """Moves the sources of failed members. A source that has outlived its token keeps waiting for its member."""
+        failover = self._upstream.failover
+        suspects = {
+            stream.endpoint
+            for source in self.sources
+            if (stream := source.stream)
+            and (source.awaits_response or failover.has_failed_recently(stream.endpoint))
+        }
+        failed = [endpoint for endpoint in suspects if await failover.has_failed(endpoint)]
+        for token in list(self._sources) if failed else ():
+            login = self.logins.get(token)
+            candidates = [login.stream] if login else []
+            candidates += [source.stream for source in self._sources.get(token, ())]
+            streams = [stream for stream in candidates if stream and stream.endpoint in failed]
+            if streams and (login is None or await can_reopen_streams(login.client)):
+                for stream in streams:
+                    stream.cancel()
+
     async def close_idle(self, now: float) -> None:
         """Closes the unused sources. A live source that can still be shared stays open for IDLE_S."""
         for source in self.sources:
@@ -152,7 +183,11 @@ class SourcePool:
             if source.idle.has_expired(now, is_used=is_used) or not (is_used or may_linger):
                 self._remove(source)
                 await source.close()
-                await self._upstream.release(source.token)
+        for login in set(self.logins.values()):
+            if login.token not in self._sources and login.alias not in self._sources:
+                del self.logins[login.token], self.logins[login.alias]
+                await login.close()
+                await self._upstream.release(login.token)
 
     def _remove(self, source: WatchSource) -> None:
         token = source.token
@@ -164,3 +199,5 @@ class SourcePool:
     async def close(self) -> None:
         for source in self.sources:
             await source.close()
+        for login in set(self.logins.values()):
+            await login.close()

@@ -11,6 +11,8 @@ from kvstore import log
 from kvstore.client import Client, ClientError
 from kvstore.client.rpc.methods import Method, Request, Response
 from kvstore.client.transport.stream import Stream
+from kvstore.relay.failover import Failover
+from kvstore.relay.token_refresh import REFRESH_INTERVAL_S, TokenRefresh
 from kvstore.rpc import Status
 
 REQUIRE_LEADER: Final = "hasleader"  # etcd's metadata key for requests that require a leader
@@ -98,8 +100,13 @@ class Upstream:
         self._make_client = make_client
         self.proxy_client = make_client(None)  # sends the proxy's own requests
         self.default = make_client("")  # forwards requests without adding a token
+        self.failover = Failover(self.default)
+        self.tokens = TokenRefresh(self.default)
         self._clients: dict[str, Client] = {}
         self._reference_counts: Counter[str] = Counter()  # acquire() calls without their release(), by token
+
+    async def run(self) -> None:
+        await repeat(REFRESH_INTERVAL_S, self.tokens.refresh)
 
     def acquire(self, token: str) -> Client:
         """Returns the client for this token. It stays open until each acquire() has been matched by a release()."""
@@ -107,6 +114,8 @@ class Upstream:
             return self.default
         if token not in self._clients:
             self._clients[token] = self._make_client(token)
+            # A token expires on each member that does not see it, so streams must go where the other RPCs go.
+            self._clients[token].caller.choice = self.default.caller.choice
         self._reference_counts[token] += 1
         return self._clients[token]
 
@@ -119,6 +128,7 @@ class Upstream:
             await self._clients.pop(token).close()
 
     async def close(self) -> None:
+        await self.failover.close()
         for client in (self.proxy_client, self.default, *self._clients.values()):
             await client.close()
 

@@ -16,11 +16,13 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore.client import Client, ClientError, Compacted, Event, KeyValue, Watch, WatchBatch
 from kvstore.client.results import Header
+from kvstore.client.watch import WatchStream
 from kvstore.member.state.encoding.protobuf import varint
 from kvstore.member.state.watch.hub import WatchHub
 from kvstore.pb.etcdserverpb_pb2 import ResponseHeader
 from kvstore.pb.mvccpb_pb2 import KeyValue as EncodedKeyValue
 from kvstore.relay.event_log import BYTES_MAX, EventLog
+from kvstore.relay.login_stream import LoginStream
 from kvstore.relay.namespace import Namespace
 from kvstore.relay.upstream import IdleTimer, as_client_error
 
@@ -74,8 +76,10 @@ class WatchSource:
         start_revision: int,
         namespace: Namespace,
         options: EventOptions = ALL_EVENTS,
+        login: LoginStream | None = None,
     ) -> None:
-        """`token` is the token that `client` uses. A live source has a `start_revision` of 0."""
+        """`token` is the token that `client` uses. A live source has a `start_revision` of 0. If `login` is
+        given, the source uses that stream, and `token` is its alias."""
         self.token = token
         self.key = key
         self.range_end = range_end
@@ -92,6 +96,9 @@ class WatchSource:
         self.users = 0
         self.idle = IdleTimer()
         self._client = client
+        self._watch_opener = login or client
+        self.awaits_response = True  # whether the confirmation or a progress response is outstanding
+        self._had_several_subscribers = False
         self._namespace = namespace
         self._start_revision = start_revision
         self._watch: Watch | None = None
@@ -117,6 +124,11 @@ class WatchSource:
     @property
     def is_connected(self) -> bool:
         return self._watch is not None and self._watch.is_connected
+
+    @property
+    def stream(self) -> WatchStream | None:
+        """The present upstream stream. Canceling it makes the watch resume on the preferred member."""
+        return None if self._watch is None else self._watch._stream
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
         """Returns whether this range includes the given one. As in etcd, `range_end` is empty for a single key, and a
@@ -172,6 +184,7 @@ class WatchSource:
         deadline = loop.time() + PROGRESS_TIMEOUT_S
         while self._watch is not None and self._watch.is_connected and loop.time() < deadline:
             self._progress_answered = asyncio.Event()
+            self.awaits_response = True
             try:
                 async with asyncio.timeout(PROGRESS_RETRY_S):
                     await self._watch.request_progress()
@@ -248,13 +261,14 @@ class WatchSource:
 
     async def _follow(self) -> None:
         key, range_end = self._namespace.range(self.key, self.range_end)
-        async with self._client.watch(
+        self._watch = watch = self._watch_opener.watch(
             key, range_end=range_end or None, start_revision=self._start_revision, **self.options._asdict()
-        ) as watch:
+        )
+        async with watch:
             created_revision = await watch.created()
             if self.is_live:
                 self.log.revision, self.log.compact_revision = created_revision, created_revision + 1
-            self.header, self._watch = watch.header, watch
+            self.header, self.awaits_response = watch.header, False
             self._started.set()
             wanted_bytes = 0
             async for batch in watch:
@@ -283,7 +297,9 @@ class WatchSource:
         key, range_end = self._namespace.range(self.key, self.range_end)
         try:
             while self.selective_subscribers:
-                watch = self._client.watch(key, range_end=range_end or None, no_put=True, no_delete=True)
+                watch = self._watch_opener.watch(
+                    key, range_end=range_end or None, no_put=True, no_delete=True
+                )
                 with contextlib.suppress(Compacted):
                     async with watch:
                         await self._notify_at_each(watch)
@@ -305,6 +321,7 @@ class WatchSource:
 
     def _receive(self, batch: WatchBatch) -> None:
         self.received_at = asyncio.get_running_loop().time()
+        self.awaits_response = False
         if batch.header.revision >= self.header.revision:
             self.header = batch.header
         position, revision = 0, 0
@@ -347,6 +364,15 @@ class WatchSource:
         has_events = self.hub.deliver()
         if self.hub.work_off_backlog() or has_events:
             self._schedule_delivery()
+        elif not self._needs_log():
+            self.log.trim(entirely=True)
+
+    def _needs_log(self) -> bool:
+        """Returns whether the log has undelivered events, or other clients are likely to ask for recent events."""
+        self._had_several_subscribers |= len(self.subscribers) > 1
+        if self._had_several_subscribers or self.cache is not None or not self.is_live:
+            return True
+        return self.hub.watcher_count - self.hub.behind_count < len(self.subscribers)
 
 
 def encode(kv: KeyValue) -> bytes:

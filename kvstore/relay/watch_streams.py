@@ -20,6 +20,10 @@ from kvstore.relay.watch_source import PROGRESS_TIMEOUT_S
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
 
 CHECK_INTERVAL_S: Final = 1.0  # between checks for idle and disconnected sources
+QUEUE_BYTES_MAX: Final = (
+    64 << 20
+)  # for one stream's waiting requests; a client may resume all its watches together
+_REQUEST_OVERHEAD_BYTES: Final = 512  # approximate memory of a decoded request, without its keys
 PROGRESS_ATTEMPTS: Final = 10
 """How often a progress request is forwarded. An attempt fails if an event overtakes the response of another source."""
 
@@ -41,7 +45,9 @@ class WatchRelay:
         return sum(len(stream.watches) for stream in self.streams)
 
     async def run(self) -> None:
-        await repeat(CHECK_INTERVAL_S, self._check)
+        await asyncio.gather(
+            repeat(CHECK_INTERVAL_S, self._check), repeat(CHECK_INTERVAL_S, self.pool.leave_failed_members)
+        )
 
     async def _check(self, now: float) -> None:
         self.pool.check_connections(now)
@@ -66,6 +72,7 @@ class RelayedStream:
         """The highest revision in the header of a response. It is 0 until a watch has been confirmed."""
         self._next_id = 0
         self._requests: deque[WatchRequest] = deque()
+        self._queued_bytes = 0
         self._has_requests = asyncio.Event()
         self._serve_task = asyncio.get_running_loop().create_task(self._serve())
         relay.streams.add(self)
@@ -74,10 +81,21 @@ class RelayedStream:
 
     def message(self, data: bytes) -> None:
         try:
-            self._requests.append(WatchRequest.FromString(data))
-            self._has_requests.set()
+            request = WatchRequest.FromString(data)
         except DecodeError as error:
             self.end(Status.INTERNAL, f"grpc: error unmarshalling request: {error}")
+            return
+        self._queued_bytes += request.ByteSize() + _REQUEST_OVERHEAD_BYTES
+        if self._queued_bytes > QUEUE_BYTES_MAX:
+            self.end(Status.RESOURCE_EXHAUSTED, errors.TooManyRequests.text)
+            return
+        self._requests.append(request)
+        self._has_requests.set()
+
+    def _take_request(self) -> WatchRequest:
+        request = self._requests.popleft()
+        self._queued_bytes -= request.ByteSize() + _REQUEST_OVERHEAD_BYTES
+        return request
 
     def half_closed(self) -> None:
         """The client sends no more requests but still receives events."""
@@ -96,7 +114,7 @@ class RelayedStream:
                 if not self._requests:
                     self._has_requests.clear()
                     await self._has_requests.wait()
-                request = self._requests.popleft()
+                request = self._take_request()
                 kind = request.WhichOneof("request_union")
                 if kind == "create_request":
                     await self._create(request.create_request)
@@ -138,7 +156,7 @@ class RelayedStream:
         is no response, as in etcd, and the client asks again."""
         count = 1
         while self._requests and self._requests[0].HasField("progress_request"):
-            self._requests.popleft()
+            self._take_request()
             count += 1
         if not self.watches:
             with contextlib.suppress(ClientError):

@@ -1,9 +1,14 @@
 """Runs `kvstore grpc-proxy` and `kvstore gateway`. The constructors start the process and wait until it is ready."""
 
+import contextlib
+
 from tests.support.http import fetch, metric
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Process
 from tools.launcher.programs import KVSTORE
+
+ROUTES = ("member", "proxy")
+"""The ways in which the clients of a failover scenario reach the cluster."""
 
 
 class Relay(Process):
@@ -25,6 +30,16 @@ class Relay(Process):
     def close(self):
         assert self.stop() == 0
         assert "Traceback" not in self.log_tail()
+
+
+@contextlib.contextmanager
+def endpoints_through(route, endpoints, folder, *flags):
+    """Yields the endpoints for one of ROUTES. `flags` apply to the proxy."""
+    if route == "member":
+        yield endpoints
+    else:
+        with contextlib.closing(Relay(folder, endpoints, *flags)) as relay:
+            yield [relay.endpoint]
 
 
 class Gateway(Process):

@@ -10,6 +10,7 @@ import re
 import pytest
 
 from kvstore.client import Client, Compacted, NoLeader
+from kvstore.client.errors import InvalidAuthToken
 from kvstore.client.rpc.methods import ANNOUNCE, WATCH
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest
@@ -191,6 +192,35 @@ async def test_watches_and_reads_survive_every_fault_of_their_relay(tmp_path):
         assert gateway.stop() == 0  # the gateway stops although the relay is still connected
         assert "Traceback" not in gateway.log_tail()
         relay.close()
+
+
+async def test_an_old_token_reads_no_new_value_after_a_password_change(tmp_path):
+    with (
+        running_cluster(flags=["--bcrypt-cost=4"]) as cluster,
+        contextlib.closing(Relay(tmp_path, cluster.endpoints)) as relay,
+    ):
+        calls = cluster.members[0].calls
+        calls("Auth/UserAdd", pb.AuthUserAddRequest(name="root", password="old"))
+        calls("Auth/UserGrantRole", pb.AuthUserGrantRoleRequest(user="root", role="root"))
+        calls("Auth/AuthEnable", pb.AuthEnableRequest())
+        token = calls("Auth/Authenticate", pb.AuthenticateRequest(name="root", password="old")).token
+        async with (
+            Client(relay.endpoint, token=token) as client,
+            Client(cluster.endpoints, user="root", password="new") as writer,
+            client.watch("k") as watch,
+        ):
+
+            async def is_cached():
+                await client.get("k", serializable=True)
+                return relay.metric("copy_reads_total") > 2
+
+            await until(is_cached)
+            change = pb.AuthUserChangePasswordRequest(name="root", password="new")
+            calls("Auth/UserChangePassword", change, metadata=(("token", token),))
+            await writer.put("k", "secret")
+            assert (await watch.next(LIMIT_S)).events, "an open stream keeps its user, as on a member"
+            with pytest.raises(InvalidAuthToken):
+                await client.get("k", serializable=True)
 
 
 async def test_clients_share_one_stream_of_hints(tmp_path):

@@ -14,6 +14,7 @@ from kvstore.services.routing.directory import DirectoryWatcher
 from kvstore.services.routing.view import HINT_TTL_S
 from kvstore.shared.instance import Instance, encode, prefix
 from tests.support.metrics import scrape
+from tests.support.relay import ROUTES, endpoints_through
 from tools.launcher.cluster import running_cluster
 from tools.launcher.waiting import until
 
@@ -44,7 +45,8 @@ async def until_a_lease_expires(client):
     await until(has_expired, "the lease expires")
 
 
-async def test_instances_outlast_a_leader_that_hangs(monkeypatch):
+@pytest.mark.parametrize("route", ROUTES)
+async def test_instances_outlast_a_leader_that_hangs(monkeypatch, route, tmp_path):
     """The leader's host still accepts TCP data, so clients can detect the failure only by the lack of responses."""
 
     async def keep_endpoint(client):
@@ -55,8 +57,9 @@ async def test_instances_outlast_a_leader_that_hangs(monkeypatch):
         leader = cluster.leader()
         async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
             tasks = []
-            for first, member in enumerate(cluster.members):
-                endpoints = cluster.endpoints[first:] + cluster.endpoints[:first]
+            rotations = [cluster.endpoints[first:] + cluster.endpoints[:first] for first in range(3)]
+            routes = [stack.enter_context(endpoints_through(route, each, tmp_path)) for each in rotations]
+            for member, endpoints in zip(cluster.members, routes, strict=True):
                 registration = Registration(
                     await stack.enter_async_context(Client(endpoints, shuffle=False)), TTL_MS
                 )

@@ -194,3 +194,28 @@ async def test_a_client_that_learns_of_a_compaction_reads_no_older_cache(store, 
     live.cache, store.rejection = object(), Compacted(compact_revision=compact_revision)
     assert last_response(await store.connect(start_revision=50)).compact_revision == compact_revision
     assert (live.cache is not None) == is_kept
+
+
+@pytest.mark.parametrize(
+    ("client_count", "is_slow", "is_kept"), [(1, False, False), (1, True, True), (2, False, True)]
+)
+async def test_the_log_keeps_only_shared_or_undelivered_events(store, client_count, is_slow, is_kept):
+    stream, *_ = [await store.connect() for _ in range(client_count)]
+    stream.call.buffered_bytes, store.revision = is_slow << 30, 103
+    await settle()
+    assert store.relay.pool.sources[0].has_events_from(103) == is_kept
+    stream.call.buffered_bytes = 0
+    stream.drained()
+    await settle()
+    assert (revisions(stream), store.events_read) == ([101, 102, 103], 3)
+
+
+async def test_only_waiting_requests_count_toward_the_limit_of_a_stream(store):
+    stream = await store.connect()
+    request = WatchRequest(create_request={"key": bytes(1 << 20), "start_revision": -1}).SerializeToString()
+    for count in (40, 40, 70):
+        assert not stream.call.ended
+        for _ in range(count):
+            stream.message(request)
+        await settle()
+    assert stream.call.ended[0] == Status.RESOURCE_EXHAUSTED

@@ -25,6 +25,7 @@ async def forward_failing_call(path, problem, left_s):
         raise problem
 
     upstream = SimpleNamespace(default=SimpleNamespace(caller=SimpleNamespace(read=answer, write=answer)))
+    upstream.failover = SimpleNamespace(suspect=lambda: None)
     forwarder = Forwarder(cast(Upstream, upstream), Namespace(b""))
     call = FakeCall()
     call.deadline = None if left_s is None else asyncio.get_running_loop().time() + left_s

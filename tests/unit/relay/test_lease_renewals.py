@@ -3,10 +3,11 @@
 import asyncio
 import itertools
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
-from kvstore.client.errors import PermissionDenied, Unreachable
+from kvstore.client.errors import NoLeader, PermissionDenied, Unreachable
 from kvstore.pb.etcdserverpb_pb2 import LeaseKeepAliveResponse
 from kvstore.relay import lease_renewals
 from kvstore.relay.lease_renewals import SharedStream
@@ -14,6 +15,8 @@ from kvstore.relay.lease_renewals import SharedStream
 
 class Cluster:
     """An upstream stream that responds on demand. A response's revision is the time at which its request was sent."""
+
+    endpoint = None
 
     def __init__(self):
         self.clock = itertools.count(1)
@@ -65,12 +68,13 @@ def cluster(monkeypatch):
     cluster = Cluster()
     monkeypatch.setattr(lease_renewals, "open_stream", cluster.open)
     monkeypatch.setattr(lease_renewals, "BACKOFF_S", (0, 0))
+    monkeypatch.setattr(lease_renewals, "ResponseTimer", Mock())
     return cluster
 
 
 @pytest.fixture
 async def shared(cluster):
-    shared = SharedStream(None)
+    shared = SharedStream(Mock(), Mock())
     await settle()
     yield shared
     await shared.close()
@@ -94,6 +98,19 @@ async def test_a_final_error_fails_the_renewal_in_flight_and_the_one_that_waits(
     await cluster.respond()
     assert [(renewal.errors, renewal.confirmed_by) for renewal in renewals] == [([error], [])] * 2
     assert later.confirmed_by and not later.errors
+
+
+async def test_an_outage_ends_only_the_streams_that_require_a_leader(cluster, shared, monkeypatch):
+    monkeypatch.setattr(lease_renewals, "NO_LEADER_AFTER_S", -1)
+    strict, patient = (Renewal(cluster, shared, lease_id=5) for _ in range(2))
+    strict.requires_leader, patient.requires_leader = True, False
+    shared.clients |= {strict, patient}
+    for expected in ([], [NoLeader]):
+        await cluster.disconnect()
+        await settle()
+        assert list(map(type, strict.errors)) == expected
+    await cluster.respond()
+    assert patient.confirmed_by and not patient.errors
 
 
 @pytest.mark.parametrize("seed", range(20))

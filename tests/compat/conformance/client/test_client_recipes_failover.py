@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.client import Client, ClientError, Op, OutcomeUnknown
 from kvstore.client.rpc.repeat import until_known
+from tests.support.relay import ROUTES, endpoints_through
 
 CLUSTER = {"size": 3}
 
@@ -19,10 +20,17 @@ KILLS = 2
 PAUSE_S = 0.02  # pause between requests, because this tests failover and not throughput
 
 
+@pytest.fixture(params=[ROUTES[0], pytest.param(ROUTES[1], marks=pytest.mark.deep)])
+def endpoints(request, cluster, client, tmp_path):
+    """Yields the endpoints of a store that the fixture `client` has emptied."""
+    with endpoints_through(request.param, cluster.endpoints, tmp_path) as endpoints:
+        yield endpoints
+
+
 @pytest.mark.slow
-async def test_recipes_survive_leader_changes(cluster):
+async def test_recipes_survive_leader_changes(cluster, endpoints):
     recipes = (locks, read_write_locks, semaphores, elections, barriers, queues, counters, groups, views)
-    clients = [Client(cluster.endpoints, timeout_s=20) for _ in recipes]
+    clients = [Client(endpoints, timeout_s=20) for _ in recipes]
     done = asyncio.Event()
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(kill_leaders(cluster, done))

@@ -61,6 +61,10 @@ class RecordedStore:
             self.restart_count += 1
             await asyncio.to_thread(self._member.serve)
 
+    def use(self, member):
+        """Sends the following requests to another member of the cluster."""
+        self._member = member
+
     async def enable_passwords(self):
         await self._call("Auth/UserAdd", pb.AuthUserAddRequest(name="root", password="secret"))
         await self._call("Auth/UserGrantRole", pb.AuthUserGrantRoleRequest(user="root", role="root"))

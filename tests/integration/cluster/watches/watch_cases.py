@@ -1,9 +1,11 @@
 """Generates watches, writes and faults from a seed. The cases wait for everything that a server owes its readers."""
 
 import asyncio
+import functools
 from random import Random
 
-from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest
+from kvstore.pb.etcdserverpb_pb2 import MoveLeaderRequest, WatchCreateRequest
+from tests.integration.cluster.failover.faults import FAULTS, member_with_id
 from tools.launcher.waiting import until
 
 TOKEN_TTL_S = 1
@@ -32,9 +34,18 @@ class WatchCases:
             self.progress_under_writes,
             self.expire_tokens if self._store.has_passwords else self.notify_idle_watches,
         ]
+        await self._run({case.__name__: case for case in cases})
+
+    async def run_failovers(self, cluster, faults):
+        await self._run(
+            {name: functools.partial(self.fail_member, cluster, getattr(faults, name)) for name in FAULTS}
+        )
+
+    async def _run(self, cases_by_name):
+        cases = list(cases_by_name.items())
         self._random.shuffle(cases)
-        for case in cases:
-            print(f"{case.__name__} at revision {self._store.revision}")
+        for name, case in cases:
+            print(f"{name} at revision {self._store.revision}")
             await self._replace_watches()
             await case()
             await self._sync()
@@ -90,6 +101,22 @@ class WatchCases:
         await self._write(10)
         stopped.reading.set()
 
+    async def fail_member(self, cluster, fault):
+        """A member that serves watches fails. Old and new watches catch up before it returns."""
+        await self._sync()
+        used = member_with_id(cluster, self._random.choice(self._readers).member_id)
+        other = next(member for member in cluster.members if member is not used)
+        if used is cluster.leader():  # The writer must know the outcome of every write.
+            used.calls("Maintenance/MoveLeader", MoveLeaderRequest(targetID=other.status().header.member_id))
+        other.wait_ready()
+        self._store.use(other)
+        with fault(used):
+            await self._write(10)
+            await self._sync()
+            await self._replace_watches()
+            await self._sync()
+        await asyncio.to_thread(cluster.wait_ready)
+
     async def expire_tokens(self):
         """Streams outlive their tokens, and then create watches."""
         await self._sync()
@@ -102,15 +129,13 @@ class WatchCases:
         await until(have_expired, "the tokens to expire")
         await self._write(10)
         await self._sync()
-        active, *bystanders = self._random.sample(self._readers, 3)
-        stream_counts = [reader.stream_count for reader in bystanders]
+        active, *_ = self._random.sample(self._readers, 3)
+        stream_counts = [reader.stream_count for reader in self._readers]
         for key_range in (*RANGES, (b"1", b"")):
             self._watch(active, key_range, start_revision=0)
         await self._write(10)
         await self._sync()
-        assert [reader.stream_count for reader in bystanders] == stream_counts, (
-            "another client's stream ended"
-        )
+        assert [reader.stream_count for reader in self._readers] == stream_counts, "a stream ended"
 
     async def progress_under_writes(self):
         await self._sync()

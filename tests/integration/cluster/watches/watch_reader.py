@@ -43,6 +43,7 @@ class WatchReader:
         self.reading.set()
         self.token = ""
         self.stream_count = 0
+        self.member_id = 0  # from the latest response
         self.progress = []  # the revisions in the responses to progress requests
         self._endpoint = endpoint
         self._store = store
@@ -121,6 +122,7 @@ class WatchReader:
 
     def _receive(self, response):
         received, revision = Received(response, next(self._store.order)), response.header.revision
+        self.member_id = response.header.member_id
         if response.watch_id == NO_ID:
             self.progress.append(revision)
             for watch in self.watches.values():

@@ -1,0 +1,1 @@
+"""Failures of one member, with and without the gRPC proxy."""
