@@ -170,6 +170,7 @@ async def test_idle_streams_delay_no_request(small, caplog, path):
 
 @pytest.mark.parametrize("count", [54, 160])
 async def test_idle_websockets_count_with_what_they_hold(small, caplog, count):
+    small.local.proxy.clients.max_memory_bytes = 10 << 20  # The page needs 6.5 MiB, and a WebSocket 38 KiB.
     connector = aiohttp.TCPConnector(limit=0, ssl=ssl.create_default_context(cafile=small.ca_file))
     async with aiohttp.ClientSession(connector=connector) as session:
         sockets = [await session.ws_connect(small.url + "/socket") for _ in range(count)]
