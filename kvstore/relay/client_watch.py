@@ -204,7 +204,7 @@ class ClientWatch:
             is_rejected = (
                 self._login is not None and self._login.stream is not None and not self.confirmed.done()
             )
-            return self._stream.revision > 0 and not is_rejected
+            return self._stream.revision > 0 and (self._stream.resumes_watches or not is_rejected)
         # Older versions of etcd report an expired token as a missing permission (etcd issue 12385).
         is_denied = (
             isinstance(error, WatchCanceled)

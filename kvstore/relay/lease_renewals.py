@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from kvstore import errors
 from kvstore.client import Client, ClientError, NoLeader
+from kvstore.client.errors import Unreachable
 from kvstore.client.rpc.methods import LEASE_KEEP_ALIVE
 from kvstore.client.transport.stream import Stream
 from kvstore.pb.etcdserverpb_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse
@@ -82,7 +82,7 @@ class SharedStream:
                     self._client.caller.note(self._stream.endpoint, client_error)
                 self._drop_stream()
                 if client_error.elsewhere:
-                    self._report_outage()
+                    self._report_outage(client_error)
                 else:  # Retrying on another member would not help.
                     self._fail(client_error)
             await asyncio.sleep(backoff.next_s())
@@ -94,14 +94,16 @@ class SharedStream:
         if is_abandoned or await can_reopen_streams(self._client):
             stream.cancel()
 
-    def _report_outage(self) -> None:
+    def _report_outage(self, cause: ClientError) -> None:
         """Ends the streams that require a leader once renewals have failed for NO_LEADER_AFTER_S."""
         now = asyncio.get_running_loop().time()
         if self._failing_since is None:
             self._failing_since = now if self._unsent else None
         elif now - self._failing_since > NO_LEADER_AFTER_S:
+            # etcd's Go client can stop renewing after "no leader", which a member's restart must not cause.
+            error = cause if isinstance(cause, NoLeader) else Unreachable("kvstore: no member can be reached")
             for client in [client for client in self.clients if client.requires_leader]:
-                client.fail(NoLeader(errors.NoLeader.text))
+                client.fail(error)
             for waiting in self._unsent.values():  # Clients reconnect throughout the outage.
                 waiting[:] = [client for client in waiting if client in self.clients]
 

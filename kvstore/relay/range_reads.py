@@ -195,8 +195,9 @@ class RangeReads:
         """Responds with values that predate a check of the token, because the cache's watch outlives the token."""
         revision, response = cache.revision, cache.answer(request)
         # A hung member must not hold up the values that the token was already allowed to read.
+        wait_s = 0 if self._pool.has_token_check_timed_out else LATE_S
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(None if revision > cache.token_check[0] else LATE_S):
+            async with asyncio.timeout(None if revision > cache.token_check[0] else wait_s):
                 await self._pool.check_token(source.token)
         if source.is_shared:
             cache.token_check = revision, asyncio.get_running_loop().time() + TOKEN_TRUST_S

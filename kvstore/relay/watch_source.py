@@ -372,6 +372,8 @@ class WatchSource:
         self._had_several_subscribers |= len(self.subscribers) > 1
         if self._had_several_subscribers or self.cache is not None or not self.is_live:
             return True
+        if not self.subscribers:  # A client that long-polls will ask for the events between its watches.
+            return True
         return self.hub.watcher_count - self.hub.behind_count < len(self.subscribers)
 
 

@@ -67,6 +67,8 @@ class RelayedStream:
         self.call = call
         self.token = token_of(call.metadata)
         self.requires_leader = requires_leader(call.metadata)
+        self.resumes_watches = "grpc-go/" in call.metadata.get("user-agent", "")
+        """Whether this is etcd's Go client. After UNAVAILABLE, it logs in and resumes all watches, even new ones."""
         self.watches: dict[int, ClientWatch] = {}
         self.revision = 0
         """The highest revision in the header of a response. It is 0 until a watch has been confirmed."""

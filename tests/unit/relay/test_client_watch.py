@@ -1,13 +1,14 @@
 """An upstream failure ends exactly the watches that it applies to, and a slow reader causes no rereading."""
 
 import asyncio
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from kvstore.client import Event, KeyValue, WatchBatch
 from kvstore.client.errors import Compacted, InvalidAuthToken, StoreReplaced, WatchCanceled
-from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from kvstore.pb.etcdserverpb_pb2 import RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse
+from kvstore.relay import range_reads, source_pool
 from kvstore.relay.namespace import Namespace
 from kvstore.relay.source_pool import REFRESH_INTERVAL_S, SourcePool
 from kvstore.relay.upstream import Upstream
@@ -39,8 +40,8 @@ class Store(Client):
         self.watches.append(UpstreamWatch(self, start_revision or self.revision + 1))
         return self.watches[-1]
 
-    async def connect(self, **fields):
-        stream = RelayedStream(self.relay, FakeCall({"token": "t"}))
+    async def connect(self, agent="", **fields):
+        stream = RelayedStream(self.relay, FakeCall({"token": "t", "user-agent": agent}))
         request = WatchCreateRequest(**{"key": b"a/", "range_end": b"a0", "start_revision": 101} | fields)
         stream.message(WatchRequest(create_request=request).SerializeToString())
         await settle()
@@ -219,3 +220,42 @@ async def test_only_waiting_requests_count_toward_the_limit_of_a_stream(store):
             stream.message(request)
         await settle()
     assert stream.call.ended[0] == Status.RESOURCE_EXHAUSTED
+
+
+async def test_a_client_that_long_polls_needs_no_second_upstream_watch(store):
+    (await store.connect()).cancelled()
+    await settle()
+    store.revision = 102
+    await settle()
+    assert (revisions(await store.connect()), len(store.watches)) == ([101, 102], 1)
+    assert not store.relay.pool.sources[0].has_events_from(102)
+
+
+@pytest.mark.parametrize(("agent", "resumes"), [("grpc-go/1.59.0", True), ("grpc-node-js/1.9.0", False)])
+async def test_a_rejected_token_ends_the_stream_only_if_the_client_resumes_it(store, agent, resumes):
+    stream = await store.connect(agent)
+    login = store.relay.pool.logins["t"]
+    login.stream, login.watch, store.rejection = Mock(), store.watch, EXPIRED
+    stream.message(WatchRequest(create_request={"key": b"b"}).SerializeToString())
+    await settle()
+    assert (bool(stream.call.ended), last_response(stream).canceled) == (resumes, not resumes)
+
+
+async def test_only_reads_of_new_values_keep_waiting_for_a_hung_member(store, monkeypatch):
+    await store.connect()
+    pool, responds = store.relay.pool, asyncio.Event()
+    pool.sources[0].cache = cache = range_reads.RangeCache(pool.sources[0])
+    cache.load([], 100)
+    reads = range_reads.RangeReads(Mock(), pool)
+    store.get = lambda *args, **options: responds.wait()
+    monkeypatch.setattr(source_pool, "TOKEN_CHECK_TIMEOUT_S", 0)
+    await pool.check_token("t")
+    monkeypatch.setattr(source_pool, "TOKEN_CHECK_TIMEOUT_S", 60)
+    for checked_revision in (100, 99):
+        cache.token_check, call = (checked_revision, 0.0), Mock(metadata={"token": "t"})
+        reads.range(call, RangeRequest(key=b"a/1", serializable=True).SerializeToString())
+        await settle()
+        assert call.reply.called == (checked_revision == 100)
+    responds.set()
+    await settle()
+    assert call.reply.called and not pool.has_token_check_timed_out

@@ -100,13 +100,14 @@ async def test_a_final_error_fails_the_renewal_in_flight_and_the_one_that_waits(
     assert later.confirmed_by and not later.errors
 
 
-async def test_an_outage_ends_only_the_streams_that_require_a_leader(cluster, shared, monkeypatch):
+@pytest.mark.parametrize("cause", [NoLeader, Unreachable])
+async def test_an_outage_ends_only_the_streams_that_require_a_leader(cluster, shared, monkeypatch, cause):
     monkeypatch.setattr(lease_renewals, "NO_LEADER_AFTER_S", -1)
     strict, patient = (Renewal(cluster, shared, lease_id=5) for _ in range(2))
     strict.requires_leader, patient.requires_leader = True, False
     shared.clients |= {strict, patient}
-    for expected in ([], [NoLeader]):
-        await cluster.disconnect()
+    for expected in ([], [cause]):
+        await cluster.disconnect(cause("outage"))
         await settle()
         assert list(map(type, strict.errors)) == expected
     await cluster.respond()
