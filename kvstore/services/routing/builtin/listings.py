@@ -111,11 +111,11 @@ class Listings:
         rotation.assign(chosen.instances, chosen.standby_ids)
         return Audience(self._service, chosen, rotation, self._option_count > 0, str(route))
 
-    def state(self, route: Route | None, now: float) -> RouteState:
+    def state(self, route: Route | None, now: float, held_since: float | None = None) -> RouteState:
         """Returns the state of a route, which the instances of a covering route may serve."""
         if route is None or self._is_for_all(route):
             return self._service_state
-        if (restart := self.restart(route, now)) is not None:
+        if (restart := self.restart(route, now, held_since)) is not None:
             return restart
         states = [self.routes.state(text) for text in (EVERY_ROUTE, *covering_routes(route))]
         for state in states:
@@ -123,11 +123,11 @@ class Listings:
                 return state
         return Empty(max([state.since for state in states]))
 
-    def restart(self, route: Route | None, now: float) -> Restarting | None:
+    def restart(self, route: Route | None, now: float, held_since: float | None = None) -> Restarting | None:
         """Returns a route's state if its requests must wait although a covering route has candidates."""
         if route is None or not self.routes.has_restart:
             return None
         state = self.routes.state(str(route))
-        if isinstance(state, Restarting) and now < state.since + self._hold_s:
+        if isinstance(state, Restarting) and not state.is_over(held_since, self._hold_s, now):
             return state if self.audience(route).is_covered else None
         return None

@@ -189,7 +189,7 @@ class BuiltinProxy:
                         if successor and await self._await_successor(
                             exchange, client, route, service, successor
                         ):
-                            route, service = self._match(request)
+                            route, service = self._match(request, exchange.held_since)
                             continue
                     if service:
                         routes = None if self.only_service else self.routes
@@ -200,7 +200,7 @@ class BuiltinProxy:
                         gap = self._unrouted(request)
                     if gap is None or not await self._outlast(exchange, client, service, gap):
                         break
-                    route, service = self._match(request)
+                    route, service = self._match(request, exchange.held_since)
         finally:
             self.busy_connections.discard(request.connection)
             client.request_count -= 1
@@ -274,7 +274,9 @@ class BuiltinProxy:
             if await self._hold(exchange, client, service, decision):
                 return True
             self.clients.warn(f"{gap.status}: {gap.text}, and no more requests can be held")
-        elif isinstance(decision, Forward) or (not service and self._match(exchange.request)[1]):
+        elif isinstance(decision, Forward) or (
+            not service and self._match(exchange.request, exchange.held_since)[1]
+        ):
             return True  # The gap has just ended, and a less specific route applies again.
         elif gap.detail:
             log.warning("%d: %s %s", gap.status, gap.text, gap.detail)
@@ -293,11 +295,13 @@ class BuiltinProxy:
         route = self._moved_route(request)
         return None if route is None else self._moved_routes.states[route]
 
-    def _is_replaced(self, moved: Route, covering: Route, service: str) -> bool:
+    def _is_replaced(self, moved: Route, covering: Route, service: str, held_since: float | None) -> bool:
         """Returns whether a service's less specific route has taken the place of a route that has no owner."""
         own, cover = self._exact_state(service, moved), self._exact_state(service, covering)
-        if not isinstance(cover, Serving) or isinstance(own, Restarting):
+        if not isinstance(cover, Serving):
             return False
+        if isinstance(own, Restarting):
+            return own.is_over(held_since, self.options.hold_s, time.monotonic())
         if isinstance(own, Serving) and own.since > cover.since:
             return False  # The route's instance is back, and its claim follows.
         return isinstance(own, Replaced) or cover.since >= self._moved_routes.states[moved].since
@@ -323,7 +327,7 @@ class BuiltinProxy:
         used_count = len(self.connections) + len(self.busy_connections) + len(idle_connections)
         return self.max_descriptors - used_count if used_count < self.max_descriptors else 0
 
-    def _match(self, request: Request) -> tuple[Route | None, str]:
+    def _match(self, request: Request, held_since: float | None = None) -> tuple[Route | None, str]:
         """Returns the request's route, if it has one, and its service, or "" if there is none."""
         if self.only_service or self.routes is None:
             return None, self.only_service
@@ -332,7 +336,7 @@ class BuiltinProxy:
         # During its gap, a route's requests must not go to a less specific route that was there all along.
         if self._moved_routes.states and (moved := self._moved_route(request)) is not None:
             owner = self.routes.owner(moved)
-            is_replaced = matched is not None and self._is_replaced(moved, matched[0], matched[1])
+            is_replaced = matched is not None and self._is_replaced(moved, matched[0], matched[1], held_since)
             if owner or not is_replaced or self._starting_service(moved):
                 return moved, owner
         return matched or (None, "")

@@ -136,8 +136,8 @@ class ServiceProxy:
             exchange.counted_service = self.service
             self.request_count += 1
             self.retry_budget.deposit(now)
-        if self.listings.restart(route, now) is not None:
-            return self._no_instance(route, now)
+        if self.listings.restart(route, now, exchange.held_since) is not None:
+            return self._no_instance(exchange, route, now)
         options = self.listings.audience(route).options
         if options is not None and (matched := options.route(exchange.request, routes)) is not None:
             if url := options.redirect_url(exchange.request, exchange.peer):
@@ -147,7 +147,7 @@ class ServiceProxy:
                 self.listings.warn_of_dispute()
             exchange.route_path = matched.path.encode()
         if self.balancer.rotation.is_empty():
-            return self._no_instance(route, now)
+            return self._no_instance(exchange, route, now)
         if 2 * self._in_flight_count > max_descriptors:
             log.warning("503: %s has too many open connections; raise the limit on open files", self.service)
             exchange.reject(503, f"{self.service} has too many open connections")
@@ -162,13 +162,13 @@ class ServiceProxy:
         finally:
             self._in_flight_count -= 1
 
-    def _no_instance(self, route: Route | None, now: float) -> Gap:
+    def _no_instance(self, exchange: Exchange, route: Route | None, now: float) -> Gap:
         text = (
             f"no instance of {self.service} is ready"
             if self.balancer.rotation.is_empty()
             else f"no ready instance of {self.service} lists this route"
         )
-        state = self.listings.state(route, now)
+        state = self.listings.state(route, now, exchange.held_since)
         return Gap(503, text, Empty(now) if isinstance(state, Serving) else state)
 
     def _rotation(self, route: Route | None) -> Rotation[Upstream]:
@@ -185,8 +185,9 @@ class ServiceProxy:
         slow_id = ""  # an instance that did not accept in time while there were others to try
         while (upstream := self._pick(exchange, route, tried, session_id)) is not None:
             now = time.monotonic()
-            if self.listings.restart(route, now) is not None:  # The instance has left during this request.
-                return self._no_instance(route, now)
+            # The instance may have left during this request.
+            if self.listings.restart(route, now, exchange.held_since) is not None:
+                return self._no_instance(exchange, route, now)
             if upstream.instance.strip_prefix and (location := self._strip(exchange, route, upstream)):
                 exchange.respond(307, b"", b"Location: %b\r\n" % location)
                 return None
@@ -228,7 +229,7 @@ class ServiceProxy:
                     )
                     break
         if not tried:
-            return self._no_instance(route, time.monotonic())
+            return self._no_instance(exchange, route, time.monotonic())
         status, problem = FAILURES[fault]
         text, detail = f"{self.service} {problem}", f"(instances tried: {len(tried)}); {detail}"
         for reset_upstream in reset_upstreams:

@@ -181,6 +181,17 @@ async def test_a_separate_path_is_covered_after_a_drain_or_the_time_limit(owners
         assert await visit(local, API) == "a"
 
 
+@pytest.mark.parametrize("owners", [BOTH, {SHOP: "web"}], ids=["claimed", "released"])
+async def test_a_request_that_a_crashed_instance_refused_is_covered_after_the_time_limit(owners):
+    closed = f"127.0.0.1:{free_ports(1)[0]}"
+    async with local_proxy(name_responder("a"), closed, only_service="", hold_s=1.0) as local:
+        deploy(local, BOTH, SEPARATE)
+        request = await held_visit(local, API)
+        await asyncio.sleep(0.1)  # The health check notices the crash later.
+        deploy(local, owners, {"web/a": [SHOP]})
+        assert await request == "a"
+
+
 async def test_a_request_is_held_if_its_instance_is_withdrawn_while_it_connects():
     with busy_server() as (_, address):
         options = {"only_service": "", "hold_s": 60.0, "timeouts": TIMEOUTS}

@@ -32,6 +32,11 @@ class Restarting(Empty):
         super().__init__(since)
         self.instance_ids = instance_ids
 
+    def is_over(self, held_since: float | None, hold_s: float, now: float) -> bool:
+        """Returns whether a request may go to the covering route. Its wait may have begun before this state, because
+        a crashed instance refuses connections before it is deregistered."""
+        return now >= (self.since if held_since is None else min(self.since, held_since)) + hold_s
+
 
 class Replaced(Empty):
     """The route was Restarting, but has since been left to a covering route."""
@@ -85,7 +90,9 @@ def decide(
     lasts longer than `hold_s`. If the route has `moved`, its gap began no earlier than under its previous owner."""
     if state is None:
         return Reject()
-    if isinstance(state, Serving) or (isinstance(state, Restarting) and now >= state.since + hold_s):
+    if isinstance(state, Serving) or (
+        isinstance(state, Restarting) and state.is_over(held_since, hold_s, now)
+    ):
         return Forward()
     since = state.since if moved is None or isinstance(state, Covered) else max(state.since, moved.since)
     until = min(since, held_since) + hold_s
