@@ -65,7 +65,7 @@ class Clients:
         self._trusted = trusted
         self._is_check_scheduled = False
         self._checked_bytes = 0  # the total at the latest check
-        self._idle_bytes = 0  # the part of that total that idle connections hold
+        self._idle_bytes: int | None = None  # the idle connections' part of that total; computed on demand
         self._reserved_bytes = 0  # for responses that may stall; only idle connections make room for them
         self._growth_bytes = 0  # reported since that check
         self._warned_at = -math.inf
@@ -101,7 +101,22 @@ class Clients:
         do not count, because the next check closes as many as those responses need."""
         needed_bytes = request_count * (CONNECTION_BYTES + STALLED_BYTES)
         self._reserved_bytes = max(self._reserved_bytes, needed_bytes)
-        return self._checked_bytes - self._idle_bytes + needed_bytes > self.max_memory_bytes
+        excess_bytes = self._checked_bytes + needed_bytes - self.max_memory_bytes
+        if excess_bytes <= 0:
+            return False
+        if self._idle_bytes is None:
+            idle = self._idle_connections(asyncio.get_running_loop().time())
+            self._idle_bytes = sum([connection.memory_bytes() for connection in idle])
+        return excess_bytes > self._idle_bytes
+
+    def _idle_connections(self, now: float) -> list[Connection]:
+        """Returns the connections that may be closed. The search is costly, so it runs only if memory is short."""
+        return [
+            connection
+            for client in self.by_name.values()
+            for connection in client.connections
+            if not connection.is_evicted and connection.idle_s(now) >= MIN_IDLE_S
+        ]
 
     def warn(self, message: str) -> None:
         """Logs that a limit was reached, unless that was logged recently."""
@@ -122,23 +137,18 @@ class Clients:
 
     def _enforce_limit(self) -> int:
         """Closes connections if they hold too much memory. Returns the number of connections before that."""
-        total_bytes, idle_bytes, count = 0, 0, 0
-        now = asyncio.get_running_loop().time()
-        idle: list[Connection] = []
+        total_bytes, count = 0, 0
         for client in self.by_name.values():
             client.is_over_memory = False
             count += len(client.connections)
             for connection in client.connections:
-                if connection.is_evicted:
-                    continue
-                size_bytes = connection.memory_bytes()
-                total_bytes += size_bytes
-                if connection.idle_s(now) >= MIN_IDLE_S:
-                    idle.append(connection)
-                    idle_bytes += size_bytes
-        freed_bytes = _close_idle(idle, total_bytes + self._reserved_bytes - self.max_memory_bytes, now)
-        total_bytes -= freed_bytes
-        self._idle_bytes, self._reserved_bytes = idle_bytes - freed_bytes, 0
+                if not connection.is_evicted:
+                    total_bytes += connection.memory_bytes()
+        excess_bytes = total_bytes + self._reserved_bytes - self.max_memory_bytes
+        if excess_bytes > 0:
+            now = asyncio.get_running_loop().time()
+            total_bytes -= _close_idle(self._idle_connections(now), excess_bytes, now)
+        self._idle_bytes, self._reserved_bytes = None, 0
         self._checked_bytes, self._growth_bytes = total_bytes, 0
         if total_bytes > self.max_memory_bytes:
             self.out_of_memory_at = time.monotonic()
@@ -170,8 +180,6 @@ class Clients:
 
 def _close_idle(idle: list[Connection], excess_bytes: int, now: float) -> int:
     """Closes the connections that have been idle longest, until `excess_bytes` are free. Returns the freed bytes."""
-    if excess_bytes <= 0:
-        return 0
     freed_bytes = 0
     for connection in sorted(idle, key=lambda one: -one.idle_s(now)):
         if connection.stalled_s() < 0:  # The client has received everything.

@@ -114,11 +114,9 @@ class TlsConnection(ClientConnection):
         if not self._is_established:
             return HANDSHAKE_BYTES
         # A MemoryBIO grows to 4/3 of its largest content, and OpenSSL keeps a buffer for an incomplete record.
-        return (
-            SESSION_BYTES
-            + 2 * min(self._input_bytes, RECORD_BYTES)
-            + min(self.sent_bytes, RECORD_BYTES) * 4 // 3
-        )
+        # The totals overstate both after many small messages, so the estimate is capped.
+        buffer_bytes = 2 * min(self._input_bytes, RECORD_BYTES) + min(self.sent_bytes, RECORD_BYTES) * 4 // 3
+        return min(SESSION_BYTES + buffer_bytes, HANDSHAKE_BYTES)
 
     def idle_s(self, now: float) -> float:
         is_idle = self._is_established and (self._http2 is None or self._http2.is_idle())
