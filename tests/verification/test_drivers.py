@@ -109,12 +109,12 @@ RUN_ELSEWHERE = {
 ONLY_IMPORTED = {"tests.system.minimal"}  # Even its shortest run installs Debian.
 
 
-def run_python(*arguments):
-    """Returns the output of a Python process, which must succeed."""
+def run_python(*arguments, status=0):
+    """Returns the output of a Python process, which must exit with this status."""
     result = subprocess.run(
         [sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=LIMIT_S, check=False
     )
-    assert result.returncode == 0, result.stdout + result.stderr
+    assert result.returncode == status, result.stdout + result.stderr
     return result.stdout
 
 
@@ -138,6 +138,21 @@ def test_a_short_run_passes(run):
         program = ("-c", f"import {module} as driver; {run.setup}; raise SystemExit(driver.main())")
     output = run_python(*program, *run.command.split()[1:])
     assert re.search(run.expected, output), output
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(LIMIT_S + 10)
+def test_simulated_hosts_receive_changes_and_a_long_outage_is_counted():
+    require_namespaces()
+    require_program("iptables-restore")
+    command = "benchmarks.cases.hosts.simulated 2 --instances=2 --processes=1 --build=. --seconds=0.5"
+    command += " --pause=0.3 --outage=5 --events idle deploy outage"
+    output = run_python("-m", *command.split(), status=1)
+    rows = {name: cells for name, *cells in map(str.split, output.splitlines())}
+    assert {"idle", "deploy", "outage"} <= rows.keys(), output
+    deploy, outage = (dict(zip(rows["event"], rows[name], strict=True)) for name in ("deploy", "outage"))
+    assert int(deploy["received"]) and deploy["p50_ms"] != "inf", output
+    assert int(outage["deregistered"]) >= 4, output
 
 
 @pytest.mark.slow

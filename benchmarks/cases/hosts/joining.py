@@ -174,7 +174,7 @@ def main():
     sys.stdout.reconfigure(line_buffering=True)
     # An installed package has bytecode. Without it, every process of every host would compile the source.
     compileall.compile_dir(options.build / "kvstore", quiet=1)
-    kind = "compiled" if any(options.build.glob("*__mypyc*.so")) else "uncompiled"
+    kind = "compiled" if any(options.build.glob("kvstore/**/*.so")) else "uncompiled"
     directory = Path(tempfile.mkdtemp(prefix="kvstore-joining-"))
     print(f"{options.hosts} hosts in {directory}, {len(os.sched_getaffinity(0))} cores, {kind} build")
     try:

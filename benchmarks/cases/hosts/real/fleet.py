@@ -68,18 +68,19 @@ class Fleet:
     def announce(self, service):
         """Starts an announcer for the site SERVICE.example. Its long TTL keeps renewals out of the figures."""
         flags = [f"--route={service}.example", f"--address={CLIENT_ADDRESS}:{APPLICATION_PORT}"]
-        return self._start("announce", service, *flags, "--plain-http", "--ttl=60s")
+        return self.start_kvctl("announce", service, *flags, "--plain-http", "--ttl=60s")
 
     async def kvctl(self, *words):
         """Runs an administrator's command, and returns its lines. Raises ProgramFailed."""
-        process = self._start(*words)
+        process = self.start_kvctl(*words)
         while process.is_running:  # noqa: ASYNC110 - a thread that waits could not be canceled
             await asyncio.sleep(POLL_S)
         if process.wait_exit():
             raise ProgramFailed(f"kvctl {' '.join(words)} has failed:\n{process.log_tail(1000)}")
         return process.lines
 
-    def _start(self, *words):
+    def start_kvctl(self, *words):
+        """Starts an administrator's command outside the hosts, and returns its Process."""
         environment = self.environment | {"KVCTL_CONFIG": str(self.members[0].path / "kvctl.yaml")}
         log_path = self._directory / f"{words[0]}-{next(self._numbers)}.log"
         process = Process(words[0], "", [*KVCTL, *words], log_path, options={"env": environment})

@@ -1,0 +1,194 @@
+"""Measures a fleet of simulated hosts on three real member hosts, while it idles and during failures.
+
+docs/development/benchmarks.md describes the events and the columns.
+"""
+
+import argparse
+import asyncio
+import compileall
+import contextlib
+import math
+import os
+import resource
+import shutil
+import sys
+import tempfile
+import time
+from pathlib import Path
+from statistics import median_high
+
+from benchmarks.cases.hosts.real.fleet import MEMBER_COUNT, Fleet
+from benchmarks.cases.hosts.real.host import POLL_S
+from benchmarks.cases.hosts.simulated.census import Census
+from benchmarks.cases.hosts.simulated.events import EVENTS
+from benchmarks.cases.hosts.simulated.generator import LoadGenerator
+from benchmarks.cases.hosts.simulated.probe import Probe
+from kvstore.hosts.records import STATUSES
+from kvstore.shared.instance import ROOT
+from tools.launcher.hosts import isolate, make_bridge
+
+MODULE = "benchmarks.cases.hosts.simulated"
+COLUMNS = "event deregistered absent terms samples p50_ms max_ms received members generator lag_ms".split()
+PROGRESS_S = 5
+LAG_LIMIT_S = 0.5
+"""The lag in seconds that alone can deregister a reconnecting instance, because it equals the grace period."""
+
+
+def cpu_s(pid):
+    return time.clock_gettime(~pid << 3 | 2)  # This is the clock of clock_getcpuclockid(3).
+
+
+def print_row(name, *cells):
+    print(f"{name:8}", *(f"{cell:>{len(title) + 1}}" for title, cell in zip(COLUMNS[1:], cells, strict=True)))
+
+
+class Benchmark:
+    """The simulated hosts of a running fleet, and their measurement. `stack` stops them."""
+
+    def __init__(self, fleet, options, directory, stack):
+        self._fleet, self._options = fleet, options
+        self._instances, self._statuses = (Census(fleet.client, root, stack) for root in (ROOT, STATUSES))
+        self._probe = Probe(fleet, stack)
+        self._generator = LoadGenerator(fleet, options, directory, stack)
+        self.deregistered = self.absent = self.unrouted = 0
+
+    async def start(self):
+        """Waits until all hosts have registered their instances, and starts their watches. Returns no delays."""
+        await self._until(lambda: self._generator.total("started") == self._options.hosts)
+        self._generator.start_watches()
+        await self._probe.until_ready()
+        return []
+
+    async def run_event(self, name):
+        """Runs an event, and returns the delays from ready to routed."""
+        seconds = self._options.seconds
+        leader, _ = await self._fleet.leader()
+        pid = (await leader.part("member"))["pid"]
+        if name == "idle":
+            before_s = cpu_s(pid)
+            await asyncio.sleep(seconds)
+            print(f"  the idle leader uses {(cpu_s(pid) - before_s) / seconds:.1%} of a core")
+            return []
+        probing = self._probe.measure(seconds, self._options.pause)
+        return (await asyncio.gather(probing, EVENTS[name](pid, self._options)))[0]
+
+    async def measure(self, name, action):
+        """Awaits an action that returns routing delays, waits until the fleet has recovered, and prints a row."""
+        _, first = await self._fleet.leader()
+        started_at, before = time.monotonic(), self._counters()
+        delays = await action
+        await self._until(self._is_complete)
+        for host in self._fleet.members:  # Otherwise, the next event could take away the quorum.
+            while (await host.part("member"))["state"] != "ready":  # noqa: ASYNC110 - there is no event
+                await asyncio.sleep(POLL_S)
+        seconds = time.monotonic() - started_at
+        received, *used_s = (new - old for new, old in zip(self._counters(), before))
+        lag_s = self._generator.lag_s(started_at)
+        _, last = await self._fleet.leader()
+        deregistered = await self._instances.deletions(last.revision) - self.deregistered
+        absent = await self._statuses.deletions(last.revision) - self.absent
+        self.deregistered += deregistered
+        self.absent += absent
+        self.unrouted += delays.count(math.inf)
+        print_row(
+            *(name, deregistered, absent, last.raft_term - first.raft_term, len(delays)),
+            *(f"{1000 * pick(delays):.1f}" if delays else "-" for pick in (median_high, max)),
+            *(received, *(f"{each / seconds:.0%}" for each in used_s), round(1000 * lag_s)),
+        )
+        if lag_s > LAG_LIMIT_S:
+            print("  the load generator was overloaded, so this row may not show the cluster's limit")
+
+    def _counters(self):
+        return (
+            self._generator.total("events"),
+            sum(host.cpu_s() for host in self._fleet.members),
+            sum(cpu_s(process.pid) for process in self._generator.processes),
+        )
+
+    def _counts(self):
+        return len(self._instances.keys), len(self._statuses.keys), self._generator.total("watching")
+
+    def _is_complete(self):
+        hosts = self._options.hosts
+        return self._counts() == (hosts * self._options.instances, hosts, hosts)
+
+    async def _until(self, condition):
+        """Waits until condition() is true, and prints the progress."""
+        printed_at = time.monotonic()
+        while not condition():
+            await asyncio.sleep(POLL_S)
+            if time.monotonic() > printed_at + PROGRESS_S:
+                print(
+                    "  waiting with {} instances, {} hosts and {} watches;".format(*self._counts()),
+                    f"{self._instances.deleted} deregistered so far; lag {self._generator.lag_s(printed_at):.2f} s",
+                )
+                printed_at = time.monotonic()
+
+
+async def run(options, directory):
+    """Prints a row for each event, and returns whether nothing was lost. Raises TimeoutError and ProgramFailed."""
+    async with contextlib.AsyncExitStack() as stack:
+        fleet = Fleet(MEMBER_COUNT, directory, options.build.resolve(), stack)
+        await asyncio.wait_for(fleet.found(), options.timeout)
+        benchmark = Benchmark(fleet, options, directory, stack)
+        print_row(*COLUMNS)
+        async with asyncio.timeout(options.timeout):
+            await benchmark.measure("start", benchmark.start())
+        for name in options.events:
+            async with asyncio.timeout(options.seconds + options.timeout):
+                await benchmark.measure(name, benchmark.run_event(name))
+        losses = benchmark.deregistered, benchmark.absent, benchmark.unrouted
+        print("{} healthy instances deregistered, {} hosts absent, {} instances never routed".format(*losses))
+        return not any(losses)
+
+
+def parse_options():
+    parser = argparse.ArgumentParser(
+        prog=f"python -m {MODULE}",
+        description=__doc__.splitlines()[0],
+        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
+    )
+    add = parser.add_argument
+    add("hosts", nargs="?", type=int, default=1000, help="simulated hosts")
+    add("--instances", type=int, default=5, help="instances per host")
+    add("--processes", type=int, default=4, help="processes of the load generator")
+    add("--events", nargs="+", choices=EVENTS, default=list(EVENTS), help="what follows the start")
+    add("--build", type=Path, default="build/compiled", help="directory with the package kvstore to measure")
+    add("--seconds", type=float, default=14, help="seconds per event, which should exceed the instances' TTL")
+    add("--outage", type=float, default=0.8, help="seconds for which the event `outage` drops all packets")
+    add("--pause", type=float, default=1, help="seconds between two changes that all hosts receive")
+    add("--timeout", type=float, default=90, help="seconds for the start, and for the recovery from an event")
+    add("--keep", action="store_true", help="keep the member hosts' directories and all logs")
+    options = parser.parse_args()
+    if min(options.instances, options.seconds) <= 0 or not 0 < options.processes <= options.hosts:
+        parser.error("expected positive numbers, and at least as many hosts as --processes")
+    if not (options.build / "kvstore").is_dir():
+        parser.error(
+            f"{options.build} has no build: run `make compiled`, or measure the source with --build=."
+        )
+    return options
+
+
+def main():
+    options = parse_options()
+    isolate(MODULE)
+    make_bridge()
+    sys.stdout.reconfigure(line_buffering=True)
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    compileall.compile_dir(options.build / "kvstore", quiet=1)
+    kind = "compiled" if any(options.build.glob("kvstore/**/*.so")) else "uncompiled"
+    directory = Path(tempfile.mkdtemp(prefix="kvstore-simulated-"))
+    size = f"{options.hosts} hosts with {options.instances} instances each"
+    print(f"{size} in {directory}, {len(os.sched_getaffinity(0))} cores, {kind} build")
+    try:
+        sys.exit(0 if asyncio.run(run(options, directory)) else 1)
+    except TimeoutError:
+        sys.exit(f"the fleet did not start or recover within {options.timeout:g} s; try fewer hosts")
+    finally:
+        if not options.keep:
+            shutil.rmtree(directory, ignore_errors=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,53 @@
+"""Runs the processes of worker.py. Their reports come from files, so an overloaded worker delays no measurement."""
+
+import json
+import signal
+import sys
+import time
+from pathlib import Path
+
+from benchmarks.cases.hosts.simulated import worker
+from tools.launcher.process import Process, ProgramFailed
+
+SOURCE = Path(__file__).parents[4]
+
+
+class LoadGenerator:
+    """The simulated hosts of a fleet, which run the fleet's build. `stack` stops them."""
+
+    def __init__(self, fleet, options, directory, stack):
+        endpoints = [host.address for host in fleet.members]
+        certs = str(fleet.members[0].path / "identity/admin")
+        environment = fleet.environment | {"PYTHONPATH": f"{fleet.environment['PYTHONPATH']}:{SOURCE}"}
+        self.processes = []
+        for first in range(options.processes):
+            name, numbers = f"worker{first}", list(range(first, options.hosts, options.processes))
+            command = [sys.executable, "-P", "-m", worker.__name__]
+            process = Process(name, "", command, directory / f"{name}.log", options={"env": environment})
+            process.start(json.dumps([endpoints, certs, numbers, options.instances]))
+            stack.callback(process.close)
+            self.processes.append(process)
+
+    def start_watches(self):
+        for process in self.processes:
+            process.signal(signal.SIGUSR1)
+
+    def total(self, field):
+        """Returns the sum of a field of the workers' latest reports. Raises ProgramFailed."""
+        return sum(getattr(next(_reports(process), worker.Report()), field) for process in self.processes)
+
+    def lag_s(self, since_s):
+        """Returns the longest lag of a worker since a monotonic time, including a stall that has not ended yet."""
+        lags = [0.0]
+        for process in self.processes:
+            now_s, reports = time.monotonic(), list(_reports(process))
+            lags.append(now_s - (reports[0].at_s if reports else since_s) - worker.REPORT_S)
+            lags += [report.lag_s for report in reports if report.at_s > since_s]
+        return max(lags)
+
+
+def _reports(process):
+    """Returns an iterator of a worker's reports, newest first. Raises ProgramFailed if the worker has exited."""
+    if not process.is_running:
+        raise ProgramFailed(f"{process.name} has exited:\n{process.log_tail()}")
+    return (worker.Report(*json.loads(line)) for line in reversed(process.lines) if line.startswith("["))

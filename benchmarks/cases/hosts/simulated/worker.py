@@ -1,0 +1,96 @@
+"""One process of the load generator, which simulates hosts with the product's client, presence and registration.
+
+Its argument is a JSON list of the arguments of main(). It prints a Report every REPORT_S. The hosts start their watches
+after SIGUSR1, because a few processes could not decode every host's copy of every first registration.
+"""
+
+import asyncio
+import contextlib
+import json
+import logging
+import signal
+import sys
+import time
+from dataclasses import astuple, dataclass
+
+import uvloop
+
+from kvstore.client import Client, ClientError
+from kvstore.hosts.records import HostStatus
+from kvstore.services.readiness.registration import Registration
+from kvstore.shared.instance import ROOT, Instance
+from kvstore.up.agent.presence import Presence
+from kvstore.version import VERSION
+from tools.launcher.hosts import CLIENT_ADDRESS
+
+NAME = "simulated-"
+"""The prefix of the names of all simulated hosts and of their services."""
+TTL_MS = 2000
+"""The default of `kvctl announce --ttl`. A cluster with many instances raises it."""
+HOSTS_PER_SERVICE = 5
+CONCURRENT_STARTS = 4
+"""The number of hosts that start concurrently, so that the fleet grows only as fast as the cores allow."""
+REPORT_S = 0.1
+
+
+@dataclass
+class Report:
+    """The state of a worker."""
+
+    at_s: float = 0.0  # on the monotonic clock
+    lag_s: float = 0.0  # how late the event loop has run the timer of this report
+    started: int = 0  # hosts that have registered all their instances
+    watching: int = 0  # hosts whose watch is connected
+    events: int = 0  # watch events that the hosts have received so far
+
+
+async def stay_present(client, name):
+    presence, status = Presence(), HostStatus(version=VERSION)
+    while True:
+        with contextlib.suppress(ClientError):
+            await presence.report(client, name, status)
+        await asyncio.sleep(1)  # as in an idle agent; most calls send no request
+
+
+async def main(endpoints, certs, numbers, instance_count):
+    report, watches = Report(), []
+    starts, may_watch = asyncio.Semaphore(CONCURRENT_STARTS), asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, may_watch.set)
+
+    async def register(client, instance):
+        is_stored = asyncio.Event()
+        registration = Registration(client, TTL_MS, on_lease=lambda _, stored: stored and is_stored.set())
+        registration.want(instance)
+        group.create_task(registration.run())
+        await is_stored.wait()
+
+    async def run_host(number):
+        name, address = f"{NAME}{number}", f"{CLIENT_ADDRESS}:{10_000 + number}"
+        services = [f"{NAME}{number // HOSTS_PER_SERVICE}-{each}" for each in range(instance_count)]
+        async with starts:
+            client = Client(endpoints, certs_dir=certs, wait_for_endpoints=False)
+            await asyncio.gather(*(register(client, Instance(each, name, address)) for each in services))
+            group.create_task(stay_present(client, name))
+        report.started += 1
+        await may_watch.wait()
+        async with starts:
+            watches.append(watch := client.watch(ROOT, prefix=True))
+            await watch.created()
+        async for batch in watch:
+            report.events += len(batch.events)
+
+    async with asyncio.TaskGroup() as group:
+        for number in numbers:
+            group.create_task(run_host(number))
+        while True:
+            due_at = time.monotonic() + REPORT_S
+            await asyncio.sleep(REPORT_S)
+            report.at_s = time.monotonic()
+            report.lag_s = max(0, report.at_s - due_at)
+            report.watching = sum(watch.is_connected for watch in watches)
+            print(json.dumps(astuple(report)), flush=True)
+
+
+if __name__ == "__main__":
+    logging.disable(logging.WARNING)  # Every instance would log every reconnection.
+    uvloop.run(main(*json.loads(sys.argv[1])))
