@@ -130,7 +130,7 @@ class ClientWatch:
     async def _catch_up(self, watcher: Watcher, history: WatchSource, live: WatchSource) -> None:
         """Waits until the live source has all events that the watch still needs, or until it is interrupted."""
         while not self._interrupted.done() and not live.has_events_from(history.hub.next_revision(watcher)):
-            if not watcher.behind:
+            if not watcher.behind and history.is_quiet:
                 history.request_progress()  # Without it, the source would stop at the range's last event.
             await asyncio.wait((self._interrupted,), timeout=REJOIN_INTERVAL_S)
         # The client will list the range again, possibly before the live source has reconnected and seen the compaction.

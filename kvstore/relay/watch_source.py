@@ -28,6 +28,9 @@ from kvstore.relay.upstream import IdleTimer, as_client_error
 
 PROGRESS_TIMEOUT_S: Final = 1.0
 PROGRESS_RETRY_S: Final = 0.2  # a member does not answer the request while the watch is catching up
+QUIET_S: Final = 0.5
+"""Seconds of silence after which a source has probably received its history. Older versions of etcd send history every
+100 ms, but report the store's revision as progress immediately, which would make a watch skip that history."""
 READ_AHEAD_BYTES: Final = BYTES_MAX // 2
 """Bytes of events that a history source reads while none of its clients keeps up. They must fit into the log."""
 _HEADER_TAG: Final = b"\x0a"  # the protobuf tag of a response's header field
@@ -124,6 +127,11 @@ class WatchSource:
     @property
     def is_connected(self) -> bool:
         return self._watch is not None and self._watch.is_connected
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether the cluster has confirmed the watch, and has sent nothing for QUIET_S."""
+        return self._started.is_set() and asyncio.get_running_loop().time() - self.received_at >= QUIET_S
 
     @property
     def stream(self) -> WatchStream | None:
@@ -269,6 +277,7 @@ class WatchSource:
             if self.is_live:
                 self.log.revision, self.log.compact_revision = created_revision, created_revision + 1
             self.header, self.awaits_response = watch.header, False
+            self.received_at = asyncio.get_running_loop().time()
             self._started.set()
             wanted_bytes = 0
             async for batch in watch:
