@@ -23,7 +23,7 @@ POLL_S = 0.1
 FILTER_S = 2.0
 """The seconds that an orphan gets to finish reading a pipe. A log filter then exits without a signal."""
 # The positions of fields in /proc/PID/stat, counted from the one after the program's name (proc_pid_stat(5)).
-_STATE, _PARENT, _CAUGHT_SIGNALS = 0, 1, 31
+_STATE, _PARENT, _THREADS, _CAUGHT_SIGNALS = 0, 1, 17, 31
 
 
 class _Member(NamedTuple):
@@ -124,6 +124,7 @@ class ProcessGroup:
             with contextlib.suppress(OSError):
                 if os.getpgid(pid) == self._id:
                     fields = _stat_fields(pid)
-                    if fields and fields[_STATE] != b"Z":
+                    # A zombie's sockets stay open until its other threads have exited.
+                    if fields and (fields[_STATE] != b"Z" or int(fields[_THREADS]) > 1):
                         members[pid] = _Member(int(fields[_PARENT]), int(fields[_CAUGHT_SIGNALS]))
         return members

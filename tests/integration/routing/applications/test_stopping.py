@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.shared.system.listening_sockets import occupant
+from kvstore.shared.system.process_group import ProcessGroup
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Programs
-from tools.launcher.waiting import wait_for
+from tools.launcher.waiting import until, wait_for
 
 ANNOUNCE = [sys.executable, "-m", "kvstore.cli.main", "--endpoints=127.0.0.1:1", "announce"]
 # After the first stop signal, the master closes its port and needs 0.6 s. Both processes print every signal.
@@ -170,3 +171,17 @@ def test_only_a_listener_on_the_same_address_is_an_occupant():
         with socket.create_connection(server.getsockname()):
             server.accept()[0].close()
     assert occupant(f"127.0.0.1:{port}") is None, "a connection in TIME_WAIT is no occupant"
+
+
+async def test_process_is_gone_only_after_its_last_thread():
+    """Node.js exits this way too, and its port stays open until the last thread has exited."""
+    script = "import ctypes, threading, time; threading.Thread(target=time.sleep, args=[60]).start()"
+    words = [sys.executable, "-c", f"{script}; ctypes.CDLL(None).pthread_exit(0)"]
+    process = await asyncio.to_thread(subprocess.Popen, words, process_group=0)
+    try:
+        await until(lambda: not is_running(process.pid))
+        await ProcessGroup(process.pid).stop_orphans(None)
+        assert process.poll() == -signal.SIGTERM
+    finally:
+        process.kill()
+        process.wait()
