@@ -23,6 +23,7 @@ PAGES = sorted(
 INDEX = ROOT / "docs/README.md"
 MANUAL = [*ROOT.glob("*.md"), INDEX, *MANUAL_PAGES]
 FLAGS_OF_OTHER_PROGRAMS = {
+    "--build": "the fleet benchmarks'",
     "--commit": "the operations walk's",
     "--enable-optimizations": "CPython's",
     "--health-retries": "Docker's",
@@ -30,6 +31,7 @@ FLAGS_OF_OTHER_PROGRAMS = {
     "--no-build-isolation": "pip's",
     "--preload": "gunicorn's",
     "--providers": "Traefik's",
+    "--rm": "Docker's",
     "--set": "Helm's",
     "--time": "Docker's",
     "--userns": "Docker's",
