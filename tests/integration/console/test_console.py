@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from kvstore.services.readiness.condition import STORED_ANSWERS
 from kvstore.shared.instance import Instance, State, drain_key, encode
 from kvstore.shared.shares import TrafficSplit, encode_share, share_key
 from tests.integration.console.browser import chromium, serving
@@ -191,6 +192,10 @@ def test_console_shows_check_results_and_routing_times(tmp_path):
             processes.append(subprocess.Popen(announce_command, cwd=tmp_path, stderr=subprocess.DEVNULL))
             browser.see("passing")
             browser.until("/routed in [0-9.]+ ms/.test(document.body.innerText)")
+            for number, answer in enumerate(STORED_ANSWERS.values(), start=1):
+                impaired = Instance("web", f"i{number}", f"127.0.0.1:{number}", check="/", answer=answer)
+                subprocess.run([*KVCTL, endpoints, "put", impaired.key, encode(impaired)], check=True)
+                browser.until(f"""!!document.querySelector('span[title="/: {answer}"]')""")
         finally:
             for process in processes:
                 process.terminate()
