@@ -57,6 +57,7 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 SOURCE_ONLY = {
     "it passes fake objects to compiled code": (
         "fuzz/test_proxy_fuzz.py",
+        "integration/routing/http2/test_idle_memory.py::test_idle_connections_are_searched_only_if_memory_is_short",
         "unit/client/test_permissions.py::test_the_advised_grants_authorize_the_transaction",
         "unit/console/test_overview.py",
         "unit/peers/test_snapshot_transfer.py",

@@ -43,7 +43,6 @@ async def test_a_tls_connection_counts_at_most_80_kib_after_many_small_messages(
         assert connection.memory_bytes() <= 80 << 10
 
 
-@pytest.mark.skipif(not hasattr(Clients.add, "__code__"), reason="compiled code does not accept a mock")
 async def test_idle_connections_are_searched_only_if_memory_is_short():
     clients, connection = Clients(NO_PROXIES), Mock(Connection, is_evicted=False)
     connection.memory_bytes.return_value, connection.idle_s.return_value = 1 << 19, MIN_IDLE_S
