@@ -176,7 +176,7 @@ class Channel:
         self._closed = True
         self._connection = None
         for connection in list(self._connections):
-            connection.abort("the event loop has ended")
+            connection.abort("the event loop has ended", may_park=False)
 
     def disown(self) -> None:
         """Called in a forked process: drops the connections, which the parent still uses, without closing them."""

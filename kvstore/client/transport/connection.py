@@ -2,6 +2,9 @@
 
 The first write in an iteration of the event loop is sent immediately, because it is usually the only one. Later writes
 in the same iteration are combined into one write in the next iteration.
+
+A member treats a closed connection as the death of its announcers. A connection that is aborted while it is reserved is
+therefore *parked*: its RPCs fail as usual, but its socket stays open, and still delivers the renewals that it contains.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import contextlib
 import os
 import socket
 import ssl
+import struct
 from collections.abc import Callable
 from typing import cast
 
@@ -21,6 +25,7 @@ from kvstore.transport.wire.frames import ConnectionFault
 
 _PING = b"kvclient"  # the payload of a PING frame, which must have 8 bytes
 CLOSE_TIMEOUT_S = 0.25
+PUSH_INTERVAL_S = 0.1
 Address = str | tuple[str, int]
 HUNG_UP = "the server closed the connection"
 
@@ -41,7 +46,11 @@ class Connection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._http2 = Http2(max_message_bytes)
         self.liveness = Liveness(
-            self._loop, self, ping_after_s=keepalive_s, answer_within_s=keepalive_timeout_s
+            self._loop,
+            self,
+            ping_after_s=keepalive_s,
+            answer_within_s=keepalive_timeout_s,
+            retransmits_evenly=True,
         )
         self._on_change = on_change
         self._transport: asyncio.Transport | None = None
@@ -50,6 +59,10 @@ class Connection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._close_timer: asyncio.TimerHandle | None = None
+        self._reservations: dict[
+            Call, float
+        ] = {}  # the longest time to stay parked for each call, in seconds
+        self.is_parked = False
         self.first_bytes = b""
         """The first bytes received, for diagnosing a server that did not begin with HTTP/2 settings."""
         self.ready: asyncio.Future[None] = self._loop.create_future()
@@ -132,6 +145,8 @@ class Connection(asyncio.Protocol):
         self._flush()
 
     def data_received(self, data: bytes) -> None:
+        if self.is_parked:
+            return
         http2, data = self._http2, bytes(data)  # Python 3.11 on Windows passes a bytearray.
         self.liveness.heard()
         if not http2.is_ready:
@@ -237,7 +252,7 @@ class Connection(asyncio.Protocol):
         self._close_when_idle()
 
     def _close_when_idle(self) -> None:
-        if self._http2.is_draining and not self._http2.is_busy:
+        if self._http2.is_draining and not self._http2.is_busy and not self.is_parked:
             self._end()
 
     def _end(self) -> None:
@@ -250,16 +265,50 @@ class Connection(asyncio.Protocol):
         self.liveness.end()
         self._close_timer = self._loop.call_later(CLOSE_TIMEOUT_S, _abort, self._transport)
 
-    def abort(self, why: str) -> None:
-        """Closes the connection immediately and fails all of its RPCs."""
+    def reserve(self, call: Call, limit_s: float) -> None:
+        """Makes abort() park the connection until release(), but for at most `limit_s`."""
+        self._reservations[call] = limit_s
+
+    def release(self, call: Call, *, discard: bool) -> None:
+        """Ends a reservation. A parked connection closes after the last one. `discard` drops its undelivered data."""
+        self._reservations.pop(call, None)
+        if self.is_parked and not self._reservations and self._transport is not None:
+            if discard:
+                self._set_option(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            _abort(self._transport)
+
+    def _park(self) -> None:
+        self.is_parked = True
+        self.liveness.end()
+        self._set_option(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)  # The kernel must not close it either.
+        self._on_change(self)
+        self._push_until(self._loop.time() + max(self._reservations.values()))
+
+    def _push_until(self, deadline: float) -> None:
+        if self._loop.time() >= deadline:
+            self.abort(self.why, may_park=False)
+            return
+        # Setting the option again sends the data that this host's own firewall or routes have held back.
+        self._set_option(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._close_timer = self._loop.call_later(PUSH_INTERVAL_S, self._push_until, deadline)
+
+    def _set_option(self, level: int, option: int, value: int | bytes) -> None:
+        if self.socket is not None and self._transport is not None and not self._transport.is_closing():
+            with contextlib.suppress(OSError):
+                self.socket.setsockopt(level, option, value)
+
+    def abort(self, why: str, *, may_park: bool = True) -> None:
+        """Fails all RPCs, and closes or parks the connection immediately."""
         self.failure = self.failure or why
         self._http2.lost(why)
         if self._transport is None:
             return
         if self._loop.is_closed():  # nothing can be scheduled on it any more
             self._hang_up()
-        else:
+        elif not (may_park and self._reservations):
             _abort(self._transport)
+        elif not self.is_parked:
+            self._park()
 
     def _hang_up(self) -> None:
         if self.socket is not None:

@@ -14,9 +14,12 @@ from kvstore.client.threads.event_loop import look_up
 from kvstore.client.tls import Tls, alert
 from kvstore.client.transport.connection import HUNG_UP, Address, Connection, words
 from kvstore.client.transport.liveness import keep_alive
+from kvstore.shared.system.retransmission import retransmit_evenly
 
 PROBE_TIMEOUT_S = 1.0
 NEXT_ADDRESS_S = 0.25
+REDIAL_S = 0.2
+PENDING_DIALS_MAX = 3  # per address
 _TLS_ALERT = b"\x15\x03"  # the start of a TLS record: the content type "alert", and the major version
 HOSTNAME_MISMATCH = 62  # X509_V_ERR_HOSTNAME_MISMATCH
 UNKNOWN_CA = (18, 19, 20, 21)  # X509_V_ERR codes for a self-signed certificate or unknown issuer
@@ -122,9 +125,13 @@ async def first_of(addresses: Sequence[tuple[int, Address]]) -> socket.socket:
                 failure = error
     finally:
         for attempt in attempts:
-            attempt.cancel()
-            attempt.add_done_callback(_close_unused)
+            _discard(attempt)
     raise failure
+
+
+def _discard(attempt: asyncio.Task[socket.socket]) -> None:
+    attempt.cancel()
+    attempt.add_done_callback(_close_unused)
 
 
 def _close_unused(attempt: asyncio.Task[socket.socket]) -> None:
@@ -133,6 +140,26 @@ def _close_unused(attempt: asyncio.Task[socket.socket]) -> None:
 
 
 async def _connect_socket(family: int, address: Address) -> socket.socket:
+    """Starts an attempt every REDIAL_S until the host responds, because TCP repeats a lost SYN only after a second.
+
+    The first attempt is never given up, so a distant server is reached as well. The others are then closed before their
+    TCP handshake completes. A slow server gets only one attempt, because its kernel responds."""
+    attempts: list[asyncio.Task[socket.socket]] = []
+    try:
+        while True:
+            if len(attempts) == PENDING_DIALS_MAX:
+                _discard(attempts.pop(1))
+            attempts.append(asyncio.create_task(_connect_once(family, address)))
+            await asyncio.wait(attempts, timeout=REDIAL_S, return_when=asyncio.FIRST_COMPLETED)
+            if finished := next((attempt for attempt in attempts if attempt.done()), None):
+                attempts.remove(finished)
+                return finished.result()
+    finally:
+        for attempt in attempts:
+            _discard(attempt)
+
+
+async def _connect_once(family: int, address: Address) -> socket.socket:
     try:
         sock = socket.socket(family, socket.SOCK_STREAM)
     except OSError as error:  # a host without IPv6
@@ -142,6 +169,7 @@ async def _connect_socket(family: int, address: Address) -> socket.socket:
         if family in (socket.AF_INET, socket.AF_INET6):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             keep_alive(sock)
+            retransmit_evenly(sock)
         await asyncio.get_running_loop().sock_connect(sock, address)
     except OSError as error:
         sock.close()

@@ -33,6 +33,7 @@ core."""
 # The positions of fields in struct tcp_info (linux/tcp.h).
 _TCPI_RETRANSMITS = 2
 _TCPI_PROBES = 3
+_TCPI_BACKOFF = 4  # how often the retransmission timeout has doubled
 _TCPI_UNACKED = slice(24, 28)  # segments in flight
 _TCPI_LAST_ACK_RECV = slice(56, 60)  # milliseconds since the last acknowledgment
 _TCPI_RTT = slice(68, 72)  # the round-trip time in microseconds
@@ -62,7 +63,7 @@ class Watched(Protocol):
 
 class Liveness:
     """Monitors one connection. The connection must call sent() and heard() when it sends and receives data. A
-    `ping_after_s` of 0 disables pings."""
+    `ping_after_s` of 0 disables pings. `retransmits_evenly` says that retransmit_evenly() applies to the socket."""
 
     def __init__(
         self,
@@ -71,11 +72,13 @@ class Liveness:
         *,
         ping_after_s: float,
         answer_within_s: float,
+        retransmits_evenly: bool = False,
     ) -> None:
         self._loop = loop
         self._connection = connection
         self._ping_after_s = ping_after_s
         self._answer_within_s = answer_within_s
+        self._retransmits_evenly = retransmits_evenly
         self._heard_at = loop.time()
         self._waiting_since = 0.0
         self._ack_timer: asyncio.TimerHandle | None = None
@@ -121,7 +124,7 @@ class Liveness:
 
     def _check_acknowledged(self) -> None:
         self._ack_timer = None
-        retransmits, unacknowledged = _retransmission_state(self._connection.socket)
+        retransmits, unacknowledged = _retransmission_state(self._connection.socket, self._retransmits_evenly)
         if retransmits >= RETRANSMITS_MAX:
             self._connection.abort("the connection was lost: sent data is not acknowledged")
         elif unacknowledged:
@@ -129,8 +132,8 @@ class Liveness:
 
     def _check_probed(self) -> None:
         """Checks TCP's keepalive probes, which are sent after each second of silence. An unanswered probe is repeated
-        immediately. If the second probe also fails, TCP closes the connection. If TCP could not even send the probes,
-        this method aborts the connection."""
+        immediately. If the second probe also fails, or TCP could not even send the probes, this method aborts the
+        connection. It does not leave that to TCP, which would reset a connection that should be parked."""
         self._probe_timer = None
         sock = self._connection.socket
         info = _tcp_info(sock) if self._connection.is_busy else b""
@@ -141,7 +144,8 @@ class Liveness:
         answers_within_s = max(PROBED_WITHIN_S, 2 * round_trip_s)
         pause_s = _TCP_KEEPALIVE["TCP_KEEPIDLE"] + answers_within_s - silent_s
         if pause_s <= 0:
-            if pause_s < -1.9 * answers_within_s and not _has_pending_data(info):
+            are_probes_lost = info[_TCPI_PROBES] >= _TCP_KEEPALIVE["TCP_KEEPCNT"]
+            if (are_probes_lost or pause_s < -1.9 * answers_within_s) and not _has_pending_data(info):
                 # Two probes have had time to be answered. TCP sends probes only while no data is in flight or queued,
                 # which is the case here, so the silence means that the connection is dead.
                 self._connection.abort("the connection was lost: the server acknowledged no probe")
@@ -188,7 +192,7 @@ def unanswered_count(sock: Socket | None) -> int:
     return _retransmission_state(sock)[0]
 
 
-def _retransmission_state(sock: Socket | None) -> tuple[int, bool]:
+def _retransmission_state(sock: Socket | None, retransmits_evenly: bool = False) -> tuple[int, bool]:
     """Returns how often TCP has retransmitted the oldest unacknowledged data, and whether any data is unacknowledged or
     unsent. Returns (0, False) if this information is unavailable.
 
@@ -198,6 +202,8 @@ def _retransmission_state(sock: Socket | None) -> tuple[int, bool]:
     if not info:
         return 0, False
     retransmits, probes = info[_TCPI_RETRANSMITS], info[_TCPI_PROBES]
+    if retransmits_evenly and not info[_TCPI_BACKOFF]:
+        retransmits = (retransmits + 1).bit_length() - 1  # the number that backoff allows in the same time
     return max(retransmits, probes), _has_pending_data(info) or probes > 0
 
 

@@ -51,6 +51,18 @@ class Stream(Generic[Request, Response]):
         """Whether the endpoint's host name also resolves to other addresses than the one that this stream uses."""
         return self._connection.has_alternatives
 
+    @property
+    def is_parked(self) -> bool:
+        """Whether the client has given up the stream's connection without telling the server."""
+        return self._connection.is_parked and not self._connection.is_gone
+
+    def reserve(self, limit_s: float) -> None:
+        """Keeps the socket open for `limit_s` after the client gives up the connection, or until release()."""
+        self._connection.reserve(self._call, limit_s)
+
+    def release(self, *, discard: bool = False) -> None:
+        self._connection.release(self._call, discard=discard)
+
     def put(self, request: Request) -> None:
         """Sends a small, infrequent request without waiting for flow control. Raises the error that ended the RPC."""
         self._raise_if_ended()

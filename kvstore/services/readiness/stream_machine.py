@@ -97,6 +97,13 @@ class StreamMachine:
         self.state = State.RENEWING
         return AnnounceRequest(keep_alive=KeepAlive())
 
+    def reclaim(self) -> AnnounceRequest | None:
+        """Repeats the announcement, because a delayed one from an earlier stream may have overtaken it."""
+        if self.state is not State.HELD or self.announced is None:
+            return None
+        self.state, self.announcing = State.ANNOUNCING, self.announced
+        return self._announcement(self.announced, self._ttl_ms, self._grace_ms, take_over=False)
+
     def received(self, response: AnnounceResponse) -> AnnounceRequest | None:
         """Handles a response on the stream."""
         self.patience, self.granted_ttl_ms = 1, max(response.ttl_ms, self._ttl_ms)

@@ -3,7 +3,8 @@ withdraws it.
 
 The stream is opened while the instance is still starting, so that an announcement takes a single round trip. If
 the stream breaks, the instance is announced again under the same lease on a new stream, to another member if possible.
-The store keeps the instance for the grace period, so readers do not notice.
+The store keeps the instance for the grace period, so readers do not notice. A connection that merely falls silent
+stays open until a new stream works, so that a network outage does not start the grace period.
 
 stream_machine.py decides what to send. This module owns the stream, the timers and the log.
 """
@@ -56,6 +57,8 @@ class StreamRegistration:
         lease_id = random.SystemRandom().getrandbits(63) | 1
         self._machine = StreamMachine(lease_id, terms.ttl_ms, terms.grace_ms, take_over=terms.take_over)
         self._stream: AnnounceStream | None = None
+        self._parked_streams: list[AnnounceStream] = []
+        self._has_parked_announcement = False  # one of those streams may still deliver an announcement
         self._wanted_changed = asyncio.Event()
         self._backoff = RetryBackoff("retrying")
         self._conflict: Conflict | None = None  # the latest conflict since the last announcement
@@ -105,6 +108,9 @@ class StreamRegistration:
             if self._machine.stored_key is not None and not self.linger_ms:
                 await self._revoke_on_exit()
             raise
+        finally:
+            for stream in self._parked_streams:
+                stream.release()
 
     async def _use_stream(self, endpoint: Endpoint) -> None:
         """Keeps the instance announced on one stream until the stream fails, and raises that error."""
@@ -115,6 +121,7 @@ class StreamRegistration:
         try:
             self._send(machine.opened())
             while True:
+                stream.reserve(machine.granted_ttl_ms / 1000)
                 interval_s = machine.granted_ttl_ms / 3000  # a third of the TTL
                 pause_s = renewal_pause_s(interval_s, asyncio.get_running_loop().time())
                 if machine.state is State.REVOKING:
@@ -134,8 +141,21 @@ class StreamRegistration:
             raise
         finally:
             self._stream = None
+            if stream.is_parked:
+                self._parked_streams = [each for each in (*self._parked_streams, stream) if each.is_parked]
+                self._has_parked_announcement |= machine.state is State.ANNOUNCING
+            else:
+                stream.release()
             machine.closed(cause)
             await stream.close()
+
+    def _release_parked_streams(self) -> None:
+        """Ends the earlier streams, whose requests are outdated now that a new stream works."""
+        while self._parked_streams:
+            self._parked_streams.pop().release(discard=True)
+        if self._has_parked_announcement:
+            self._has_parked_announcement = False
+            self._send(self._machine.reclaim())
 
     def _send(self, request: AnnounceRequest | None) -> None:
         if request is not None and self._stream is not None:
@@ -182,6 +202,7 @@ class StreamRegistration:
         machine = self._machine
         state, instance = machine.state, machine.announcing
         self._send(machine.received(response))
+        self._release_parked_streams()
         self._backoff.ttl_s = machine.granted_ttl_ms / 1000
         if response.old_login and not self._has_old_login:
             log.warning(

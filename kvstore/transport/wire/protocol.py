@@ -16,6 +16,7 @@ from typing import Final, cast
 from kvstore.rpc import Methods, StreamHandler
 from kvstore.shared.certs_layout import ENROLL_PATH, is_join_name
 from kvstore.shared.scheduler import Scheduler, TimeSlice
+from kvstore.shared.system.retransmission import retransmit_evenly
 from kvstore.transport.wire.address_penalties import AddressPenalties
 from kvstore.transport.wire.call_metrics import CallMetrics
 from kvstore.transport.wire.connection import Connection
@@ -115,6 +116,7 @@ class WireProtocol(asyncio.Protocol):
         if sock is not None and sock.family in (socket.AF_INET, socket.AF_INET6):
             with contextlib.suppress(OSError):  # macOS fails if the client has already reset the connection
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            retransmit_evenly(sock)
         stream.set_write_buffer_limits(high=4 << 20)
         self._keepalive = self._loop.call_later(self._shared.limits.preface_timeout_s, self._check_preface)
         wait_s = self._shared.penalties.wait_s(self._host, self._loop.time())

@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 
 from kvstore.client import Client, OutcomeUnknown
-from kvstore.client.transport import liveness
+from kvstore.client.transport import dial, liveness
 from kvstore.client.transport.liveness import Liveness
 from tests.unit.client.server import Peer, answers, serving
 from tests.unit.wire.fake_loop import FakeLoop
@@ -177,3 +177,23 @@ async def test_calls_survive_a_firewall_that_forgets_them(monkeypatch: pytest.Mo
             await client.put("a", "b")
 
     await asyncio.gather(read(), watch(), write(), write_after_a_silence())
+
+
+@pytest.mark.parametrize("winner", [0, 9], ids=["distant server", "lost SYNs"])
+async def test_redialing_keeps_the_first_attempt_and_few_others(
+    winner: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts: list[asyncio.Future[object]] = []
+
+    async def connect_once(*_: object) -> object:
+        attempts.append(attempt := asyncio.get_running_loop().create_future())
+        assert sum(not each.done() for each in attempts) <= dial.PENDING_DIALS_MAX
+        if len(attempts) == 10:
+            attempts[winner].set_result(sock)
+        return await attempt
+
+    monkeypatch.setattr(dial, "REDIAL_S", 0.001)
+    monkeypatch.setattr(dial, "_connect_once", connect_once)
+    with socket.socket() as sock:
+        assert await dial.first_of([(socket.AF_INET, ("127.0.0.1", 1))]) is sock
+    await until(lambda: all(attempt.done() for attempt in attempts))
