@@ -39,7 +39,7 @@ async def enroll(
     try:
         await users.add(client, host_id, credentials.identities(host, application))
     finally:
-        if label("host", host_id) in await users.revoked(client):
+        if await users.revoked_forever(client, [label("host", host_id)]):
             await removal.purge(client, host)
             raise Removed(admission.REMOVED)
     try:
@@ -61,7 +61,9 @@ async def _record(
     host = None
     while True:
         fleet, now_s = await cache.load(client, [RECORDS + host_id, *token_keys]), int(time.time())
-        members, revoked = await asyncio.gather(store.members(client), users.revoked(client))
+        members, revoked = await asyncio.gather(
+            store.members(client), _revoked(client, fleet, caller, host_id)
+        )
         vault.check_secret(fleet, secret)
         if host is not None and label("host", host_id) in revoked:
             await removal.purge(client, host)
@@ -89,3 +91,13 @@ async def _record(
         else:
             until_s = max(host.demoted_until_s, revoked.get(label("admin", host_id), 0))
             return fleet, replace(host, demoted_until_s=until_s), members
+
+
+async def _revoked(client: aio.Client, fleet: Fleet, caller: str | None, host_id: str) -> dict[str, int]:
+    """Returns the revocations that concern an enrollment. Only a present or former member host needs the list of all
+    roles, because its new certificates must start after a revocation whose time is unknown."""
+    host = fleet.hosts.get(host_id, Host())
+    roles = {host.role, *(token.role for token in fleet.tokens.values())}
+    if caller is None or MEMBER in roles or host.demoted_until_s:
+        return await users.revoked(client)
+    return await users.revoked_forever(client, {label("host", host_id), f"clients/{caller}"})

@@ -4,6 +4,7 @@
     settings          the settings of all hosts, by name; hosts can read them
     records/ID        Host; that host can read it
     status/ID         HostStatus; that host writes it with a lease, so it is untrusted input
+    members/ID        a hash of the member list, which that member host writes with a lease; hosts can read it
     removed           Host; the last one to be removed, so that a repeated removal is told from a mistyped name
     tokens/ID         TokenRecord
     issued/LABEL      Issued
@@ -25,7 +26,7 @@ ROOT = "/kvstore/hosts/"
 CLUSTER_KEY, SETTINGS_KEY = f"{ROOT}cluster", f"{ROOT}settings"
 RECORDS, STATUSES, TOKENS = f"{ROOT}records/", f"{ROOT}status/", f"{ROOT}tokens/"
 ISSUED, PRIVATE = f"{ROOT}issued/", f"{ROOT}private/"
-REMOVED_KEY = f"{ROOT}removed"
+REMOVED_KEY, MEMBER_LISTS = f"{ROOT}removed", f"{ROOT}members/"
 FORMAT = 1
 PLAIN, MEMBER = "plain", "member"
 _UNPRIVILEGED = ("host", "proxy", "announcer", "router")
@@ -170,7 +171,7 @@ class Fleet:
     tokens: dict[str, TokenRecord] = field(default_factory=dict)
     issued: dict[str, Issued] = field(default_factory=dict)
     removed: Host | None = None
-    values: dict[str, bytes] = field(default_factory=dict)  # by key, without the statuses
+    values: dict[str, bytes] = field(default_factory=dict)  # by key, without the leased keys
 
     @classmethod
     def parse(cls, pairs: Iterable[tuple[bytes, bytes]], revision: int = 0) -> Fleet:
@@ -185,7 +186,7 @@ class Fleet:
         if key.startswith(STATUSES):
             if len(value) <= STATUS_BYTES_MAX:
                 self.statuses[key.removeprefix(STATUSES)] = HostStatus.decode(value)
-        elif key.startswith(ROOT):
+        elif key.startswith(ROOT) and not key.startswith(MEMBER_LISTS):
             self.values[key] = value
         if key == CLUSTER_KEY:
             cluster = Cluster.decode(value)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import math
 import os
 import socket
 import time
@@ -64,6 +65,8 @@ class Registrar:
         self._passes_to_wait = STALE_COPY_PASSES
         self._lock = asyncio.Lock()
         self._cache = store.RecordCache()
+        self.revision = 0  # the revision that the last upkeep has read
+        self.idle_until_s = 0.0  # the Unix time until which only a change in the store needs another upkeep
 
     @contextlib.asynccontextmanager
     async def serving(self, socket_path: str | os.PathLike[str]) -> AsyncIterator[None]:
@@ -115,10 +118,11 @@ class Registrar:
     async def upkeep(self) -> None:
         """Restores lost records, completes removals, deletes dead tokens, advances a rotation by one stage, and
         updates the copy. Any number of registrars may do so concurrently. Raises ClientError and OSError."""
-        client = self._client
+        client, self.idle_until_s = self._client, 0.0
         if self._copy is None:
             self._copy = read_copy(self._copy_path)
         fleet, revoked = await store.load(client), await users.revoked(client)
+        self.revision = fleet.revision
         if fleet.cluster is None or not self._may_follow(fleet.cluster):
             self._passes_to_wait -= 1
             saved = self._copy.cluster
@@ -139,6 +143,8 @@ class Registrar:
                 content = json.dumps({key: value.decode("latin-1") for key, value in fleet.values.items()})
                 await asyncio.to_thread(write_file, self._copy_path, content.encode(), mode=0o600)
                 self._copy = fleet
+        if not fleet.cluster.next_signer:  # A rotation also waits for revocations, which cause no event.
+            self.idle_until_s = min((token.expires_s for token in fleet.tokens.values()), default=math.inf)
 
     async def _maintain(self, fleet: Fleet, revoked: dict[str, int]) -> None:
         client, cluster = self._client, fleet.managed()

@@ -42,6 +42,9 @@ async def remove(
             await _check_dispensable(client, fleet, host)
         await users.revoke(client, [label("host", host.id)])
         try:
+            await client.delete(
+                STATUSES + host.id
+            )  # This wakes the registrars, which cannot watch revocations.
             await purge(client, host)
         except aio.ClientError:
             if own_label not in (label("admin", host.id), *host.held):

@@ -10,7 +10,8 @@ from typing import Any
 from kvstore import client as aio
 from kvstore.client.rpc import methods
 from kvstore.hosts.grants import PRESETS, Grant
-from kvstore.hosts.records import CLUSTER_KEY, RECORDS, SETTINGS_KEY, STATUSES
+from kvstore.hosts.records import CLUSTER_KEY, MEMBER_LISTS, RECORDS, SETTINGS_KEY, STATUSES
+from kvstore.pb.etcdserverpb_pb2 import AuthRoleGetResponse
 from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
 from kvstore.shared.certs_layout import revocation_role, revocations
 
@@ -22,6 +23,7 @@ _SHARED_ROLES = PRESETS | {
         Grant("read", CERTIFICATES_ROOT),
         Grant("read", CLUSTER_KEY, is_prefix=False),
         Grant("read", SETTINGS_KEY, is_prefix=False),
+        Grant("read", MEMBER_LISTS),
     )
 }
 
@@ -44,6 +46,13 @@ async def add_shared_roles(client: aio.Client) -> None:
     await asyncio.gather(
         *(_add_role(client, f"kvstore:{name}", grants) for name, grants in _SHARED_ROLES.items())
     )
+
+
+async def allow_member_lists(client: aio.Client) -> None:
+    """Lets all hosts read the hashes of the member list, unless they already may."""
+    role = await _role(client, "kvstore:host")
+    if role is not None and all(grant.key != MEMBER_LISTS.encode() for grant in role.perm):
+        await _add_role(client, "kvstore:host", [Grant("read", MEMBER_LISTS)])
 
 
 async def add(client: aio.Client, host_id: str, identities: Iterable[str]) -> None:
@@ -76,6 +85,12 @@ async def revoked(client: aio.Client) -> dict[str, int]:
     return revocations((await client.caller.read(methods.ROLE_LIST, methods.ROLE_LIST.request())).roles)
 
 
+async def revoked_forever(client: aio.Client, labels: Collection[str]) -> dict[str, int]:
+    """Returns the entries of revoked() for those labels that a removal has ended, without listing every host's role."""
+    roles = await asyncio.gather(*(_role(client, revocation_role(label, FOREVER_S)) for label in labels))
+    return {label: FOREVER_S for label, role in zip(labels, roles, strict=True) if role is not None}
+
+
 async def revoke(client: aio.Client, labels: Iterable[str], until_s: int = FOREVER_S) -> None:
     for label in labels:
         await _send(client, methods.ROLE_ADD, "already exists", name=revocation_role(label, until_s))
@@ -86,6 +101,15 @@ def issued_so_far_s(labels: Iterable[str], revoked_until: Mapping[str, int]) -> 
     Certificates are backdated by an hour, so half an hour allows for a clock that is wrong in either direction."""
     earlier = (until_s + 1 for label in labels if (until_s := revoked_until.get(label, 0)) < FOREVER_S)
     return max([int(time.time()) - 1800, *earlier])
+
+
+async def _role(client: aio.Client, name: str) -> AuthRoleGetResponse | None:
+    try:
+        return await client.caller.read(methods.ROLE_GET, methods.ROLE_GET.request(role=name))
+    except aio.ClientError as error:
+        if not error.message.endswith("role name not found"):
+            raise
+        return None
 
 
 async def _add_user(client: aio.Client, user: str, roles: Iterable[str]) -> None:

@@ -6,7 +6,6 @@ Invariants: the status key confirms only what is on disk, and nothing is stored 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Iterable
@@ -34,8 +33,6 @@ from kvstore.version import VERSION
 PROBE_S, MEMBER_PROBE_S = 60.0, 10.0
 """The seconds between two comparisons with the members' generations and clocks. Members that a recovery has left behind
 can form their old quorum again, and must stop soon."""
-SKIP_TIMEOUT_S = 1.0
-"""The most seconds for deciding to skip a round, which delays the status and the search for other members."""
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +43,7 @@ class Follower:
     def __init__(self, files: HostFiles, certs: Path) -> None:
         self._files, self._certs = files, certs
         self._newcomers: list[str] = []  # the likely client URLs of members that do not vote yet
-        self._settled_view: View | None = None
+        self.settled_view: View | None = None  # set if the last round has left nothing to do
 
     async def follow(self, client: Client, state: HostState, supervisor: dict[str, Any]) -> None:
         """Runs one round, given the supervisor's report or {}. Raises ClientError, HostsError and OSError."""
@@ -56,14 +53,8 @@ class Follower:
             if state == self._files.state():
                 self._save_endpoints(view, state)
 
-    async def can_skip_round(self, client: Client, state: HostState) -> bool:
-        """Returns whether the last round left a healthy plain host with nothing to do, and the cluster still says the
-        same."""
-        if self._settled_view is not None:
-            with contextlib.suppress(ClientError, TimeoutError):
-                async with asyncio.timeout(SKIP_TIMEOUT_S):
-                    return await views.seems_current(self._settled_view, client, state)
-        return False
+    async def probe_if_due(self, state: HostState) -> None:
+        """Makes the comparisons with the members that fall between two rounds. Raises like follow()."""
 
     async def _read(self, client: Client, state: HostState) -> View:
         return View(await client.members(), Fleet(), client.caller.choice.pinned.name)
@@ -109,7 +100,7 @@ class ManagedFollower(Follower):
         self._probe_due_at = 0.0
 
     async def follow(self, client: Client, state: HostState, supervisor: dict[str, Any]) -> None:
-        self._settled_view = None
+        self.settled_view = None
         files, is_probe_due = self._files, time.monotonic() >= self._probe_due_at
         if is_probe_due:
             await self._probe_members(state)
@@ -145,14 +136,22 @@ class ManagedFollower(Follower):
         self._health.clear(FOLLOW)
         with self._health.attempt("report the host's status"):
             status = self._status(state, view, supervisor)
+            is_healthy = not self._health.has_failures
+            self._presence.observe(view.status)
             await self._presence.report(client, state.id, status)
             if self._presence.has_twin:
                 raise Unavailable(
                     "another host runs with a copy of this host's directory; empty the copy, and join it with a token"
                 )
-            is_healthy = supervisor.get("status") == "ready" and not status.problem
-            if is_healthy and is_plain and not files.has_member_data:
-                self._settled_view = view
+            has_role = bool(state.member) or (is_plain and not files.has_member_data)
+            is_own_view = view.endpoint == client.caller.choice.pinned.name
+            if is_healthy and has_role and is_own_view and not _needs_enrollment(state, view):
+                self.settled_view = view
+
+    async def probe_if_due(self, state: HostState) -> None:
+        if time.monotonic() >= self._probe_due_at:
+            await self._probe_members(state)
+            self._probe_due_at = time.monotonic() + (MEMBER_PROBE_S if state.member else PROBE_S)
 
     async def _read(self, client: Client, state: HostState) -> View:
         return await views.read_managed(client, state)

@@ -55,6 +55,11 @@ class Health:
             log.warning("%s", finding)
         self._findings[subject] = finding
 
+    @property
+    def has_failures(self) -> bool:
+        """Whether any job has failed, even if too recently to be reported."""
+        return bool(self._failures)
+
     def is_failing(self, job: str) -> bool:
         return job in self._failures
 

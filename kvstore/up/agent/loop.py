@@ -11,39 +11,35 @@ import contextlib
 import json
 import logging
 import random
+import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from kvstore.client import Client
 from kvstore.hosts.records import Refused
 from kvstore.shared.system import sd_notify
 from kvstore.up import layout
 from kvstore.up.agent import findings
+from kvstore.up.agent.changes import stamp, until_tick_s
 from kvstore.up.agent.follower import Follower, ManagedFollower
 from kvstore.up.agent.health import FOLLOW, Health
+from kvstore.up.agent.idle import Idle
 from kvstore.up.agent.presence import Presence
 from kvstore.up.agent.view import following_client
-from kvstore.up.decisions import HEARTBEAT_S, MEMBER
+from kvstore.up.decisions import MEMBER
 from kvstore.up.files import HostFiles
 from kvstore.up.kinds import ANNOUNCER_USER, Host, Managed, identify
+from kvstore.up.managed import address
 from kvstore.up.managed.state import HostState
 from kvstore.up.status import part_of, query
 
 ROUND_S = 1.5
-"""The mean seconds between rounds. A new member needs longer to start, so every host hears of it in time."""
-SKIPPED_ROUNDS_MAX = 2
-"""The most consecutive rounds in which an idle plain host only reads the cluster. The next round checks its files and
-parts, and renews its status long before presence.TTL_S has passed."""
+"""The mean seconds between the rounds of a host that is unmanaged, unhealthy or has work left. A new member needs
+longer to start, so every host hears of it in time."""
+INSPECTION_S = 4.5
+"""The seconds between two searches for findings on an idle plain host."""
 
 log = logging.getLogger(__name__)
-
-
-async def until_next_round(follower: Follower, client: Client, state: HostState) -> None:
-    """Waits for the next round that cannot be skipped."""
-    for skipped_count in range(SKIPPED_ROUNDS_MAX + 1):
-        await asyncio.sleep(ROUND_S * random.uniform(0.8, 1.2))
-        if skipped_count == SKIPPED_ROUNDS_MAX or not await follower.can_skip_round(client, state):
-            return
 
 
 class Agent:
@@ -53,6 +49,11 @@ class Agent:
         self._files, self._has_own_process = HostFiles(path), has_own_process
         self._health, self._presence = Health(), Presence()
         self._has_followed = False
+        self._inspected_at = 0.0
+        # The supervisor rewrites its lock file as soon as a part fails.
+        self._stamped_paths = [
+            path / name for name in (layout.LOCK, layout.STATE, layout.ENDPOINTS, layout.SETTINGS)
+        ]
 
     async def run(self) -> None:
         """Runs until it is canceled."""
@@ -67,7 +68,7 @@ class Agent:
     async def _send_heartbeats(self) -> None:
         while True:
             self._notify()
-            await asyncio.sleep(HEARTBEAT_S)
+            await asyncio.sleep(until_tick_s())
 
     def _notify(self) -> None:
         lines = [f"X_FINDINGS={json.dumps(self._health.findings)}"]
@@ -88,6 +89,8 @@ class Agent:
             follower = ManagedFollower(files, certs, self._health, self._presence)
         async with contextlib.AsyncExitStack() as stack:
             client = await stack.enter_async_context(following_client(files, certs))
+            idle = Idle(client, first.id, self._presence)
+            stack.push_async_callback(idle.stop)
             if first.member:
                 from kvstore.up.agent.member_duties import MemberDuties
 
@@ -95,9 +98,9 @@ class Agent:
                 stack.push_async_callback(asyncio.wait, [duties])
                 stack.callback(duties.cancel)
             while ((state := files.state()).id, state.member_id) == (first.id, first.member_id):
+                stamps = self._stamps()
                 supervisor = await self._ask_supervisor()
-                self._health.find("backup", findings.backup_problem(part_of(supervisor, MEMBER)))
-                self._health.find("CA", findings.ca_problem(host))
+                self._inspect(host, supervisor)
                 with self._health.attempt(FOLLOW):
                     await follower.follow(client, state, supervisor)
                     self._has_followed = True
@@ -105,7 +108,39 @@ class Agent:
                     if await self._clear_away_member(host):
                         await self._join(host)
                 self._notify()
-                await until_next_round(follower, client, state)
+                view = follower.settled_view
+                if view and supervisor.get("status") == "ready" and not self._health.has_failures:
+                    with self._health.attempt(FOLLOW):
+                        await idle.wait(view, self._change_detector(host, state, follower, stamps))
+                else:
+                    await idle.stop()
+                    await asyncio.sleep(ROUND_S * random.uniform(0.8, 1.2))
+
+    def _stamps(self) -> list[object]:
+        return list(map(stamp, self._stamped_paths))
+
+    def _inspect(self, host: Host, supervisor: dict[str, Any]) -> None:
+        self._health.find("backup", findings.backup_problem(part_of(supervisor, MEMBER)))
+        self._health.find("CA", findings.ca_problem(host))
+        self._inspected_at = time.monotonic()
+
+    def _change_detector(
+        self, host: Host, state: HostState, follower: Follower, stamps: list[object]
+    ) -> Callable[[], Awaitable[bool]]:
+        """Returns a function that tells whether the host's files, parts or findings have changed since its round."""
+        reported, had_address = self._health.findings, not address.is_foreign(state.address)
+
+        async def has_changed() -> bool:
+            if stamps != self._stamps() or self._health.has_failures:
+                return True
+            await follower.probe_if_due(state)
+            if time.monotonic() - self._inspected_at >= (ROUND_S if state.member else INSPECTION_S):
+                self._inspect(host, await self._ask_supervisor() if state.member else {})
+                if had_address and address.is_foreign(state.address):
+                    return True
+            return reported != self._health.findings
+
+        return has_changed
 
     async def _ask_supervisor(self) -> dict[str, Any]:
         """Returns the supervisor's report, or {} if it does not respond."""

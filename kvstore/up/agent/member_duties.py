@@ -8,28 +8,31 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from kvstore.client import Client
 from kvstore.hosts import quorum, store
-from kvstore.hosts.records import Unavailable
+from kvstore.hosts.records import MEMBER_LISTS, ROOT, Unavailable
 from kvstore.hosts.registrar import Registrar
 from kvstore.up import layout, status
+from kvstore.up.agent.changes import RECONCILE_S, Changes, stamp, until_tick_s
 from kvstore.up.agent.health import Health
+from kvstore.up.agent.member_news import Publisher
 from kvstore.up.agent.view import following_client
 from kvstore.up.decisions import MEMBER
 from kvstore.up.files import HostFiles
 from kvstore.up.managed import settings
 from kvstore.up.managed.state import HostState
 
-INTERVAL_S = 1.0
 RESTART_S = 60.0
 """The most seconds for which a restarting member keeps the others waiting."""
-_JOBS = _ENROLL, _UPKEEP, _ARCHIVE = (
+_JOBS = _ENROLL, _UPKEEP, _ARCHIVE, _PUBLISH = (
     "enroll other hosts",
     "maintain the host records",
     "apply the archive settings",
+    "publish the member list",
 )
 
 log = logging.getLogger(__name__)
@@ -59,7 +62,7 @@ class MemberDuties:
         while True:
             with self._health.attempt(job):
                 await action()
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(until_tick_s())
 
     async def _serve(self) -> None:
         files = self._files
@@ -73,15 +76,79 @@ class MemberDuties:
             )
             async with registrar.serving(str(files.path / layout.REGISTRAR)), asyncio.TaskGroup() as group:
                 self._health.clear(_ENROLL)
-                group.create_task(self._repeat(_UPKEEP, registrar.upkeep))
-                group.create_task(self._repeat(_ARCHIVE, lambda: self._follow_archive(client)))
+                group.create_task(self._keep_records(client, registrar))
+                group.create_task(self._keep_archive(client))
+                group.create_task(self._keep_member_list(client))
 
-    async def _follow_archive(self, client: Client) -> None:
+    async def _on_change(
+        self,
+        job: str,
+        changes: Changes,
+        action: Callable[[], Awaitable[int]],
+        is_due: Callable[[], Awaitable[bool]],
+    ) -> None:
+        """Runs `action` after a change or a failure, and when it is due. It returns the revision that it has read."""
+        reconcile_at = 0.0
+
+        async def step() -> None:
+            nonlocal reconcile_at
+            try:
+                if await is_due() or changes.is_pending or time.monotonic() >= reconcile_at:
+                    await changes.watch_after(await action())
+                    reconcile_at = time.monotonic() + RECONCILE_S
+            except Exception:
+                await changes.stop()
+                raise
+
+        try:
+            await self._repeat(job, step)
+        finally:
+            await changes.stop()
+
+    async def _keep_records(self, client: Client, registrar: Registrar) -> None:
+        async def upkeep() -> int:
+            await registrar.upkeep()
+            return registrar.revision
+
+        async def is_due() -> bool:
+            return time.time() >= registrar.idle_until_s
+
+        await self._on_change(_UPKEEP, Changes(client, [ROOT]), upkeep, is_due)
+
+    async def _keep_archive(self, client: Client) -> None:
+        seen_path = self._files.path / layout.ARCHIVE_SEEN
+
+        async def is_due() -> bool:
+            return not seen_path.exists()
+
+        changes = Changes(client, [store.ARCHIVE_KEY])
+        await self._on_change(_ARCHIVE, changes, lambda: self._follow_archive(client), is_due)
+
+    async def _keep_member_list(self, client: Client) -> None:
+        publisher, saved_path = Publisher(client, self._host_id), self._files.path / layout.LAST_MEMBERS
+        published: object = None
+
+        async def publish() -> int:
+            nonlocal published
+            published = stamp(saved_path)
+            return await publisher.publish()
+
+        async def is_due() -> bool:
+            # The member saves each new list, but only while it works.
+            return (
+                not await publisher.renew()
+                or stamp(saved_path) != published
+                or self._files.read(layout.LOCK) != "ready\n"
+            )
+
+        await self._on_change(_PUBLISH, Changes(client, [MEMBER_LISTS + self._host_id]), publish, is_due)
+
+    async def _follow_archive(self, client: Client) -> int:
         files = self._files
         # Comparing the encrypted value saves importing `cryptography` while nothing changes.
-        kvs = (await client.get(store.ARCHIVE_KEY)).kvs
+        kvs = (result := await client.get(store.ARCHIVE_KEY)).kvs
         if (sealed := kvs[0].value.hex() if kvs else settings.NONE) == files.read(layout.ARCHIVE_SEEN):
-            return
+            return result.revision
         (fleet := await store.load(client)).managed()  # Deleting all keys must not turn the archive off.
         archive = {}
         if store.ARCHIVE_KEY in fleet.values:
@@ -94,7 +161,7 @@ class MemberDuties:
             )
         if archive == (previous := layout.read_object(files.path, layout.ARCHIVE)):
             files.write(layout.ARCHIVE_SEEN, sealed)
-            return
+            return result.revision
         async with client.lock(quorum.RESTART_LOCK, ttl_s=RESTART_S):
             if was_ready := (await member_part(files)).get("state") == "ready":
                 await quorum.require_spare(client, [self._member_id], is_removal=False)
@@ -102,6 +169,7 @@ class MemberDuties:
             if (problem := await self._restart_with(archive)) and was_ready:
                 self._failed = archive, problem
                 await self._restart_with(previous, accepts_exit=False)
+        return result.revision
 
     async def _restart_with(self, archive: dict[str, str], *, accepts_exit: bool = True) -> str:
         """Returns "" once the member is ready again, or the reason for its exit. Raises TimeoutError and OSError."""

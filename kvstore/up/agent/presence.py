@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import time
 
 from kvstore.client import Client
 from kvstore.client.errors import LeaseNotFound
+from kvstore.client.results import KeyValue
 from kvstore.hosts.records import STATUSES, HostStatus
 
 TTL_S = 15
 """The seconds after which a silent host counts as absent. A restart takes less."""
+RENEWAL_S = 5.9
+"""The least seconds between two renewals. A caller that checks every second survives an outage of half of the TTL."""
 
 
 class Presence:
@@ -20,27 +24,43 @@ class Presence:
         self._status: HostStatus | None = None
         self._renewed_at = 0.0
         self._is_shared_until = 0.0
+        self._is_overwritten = False
 
     @property
     def has_twin(self) -> bool:
         """Whether another process has recently overwritten the status, which takes a copy of this host's identity."""
         return time.monotonic() < self._is_shared_until
 
+    async def renew(self, client: Client) -> bool:
+        """Renews the lease when that is due. Returns False if there is no lease anymore. Raises ClientError."""
+        if self._lease and (now := time.monotonic()) - self._renewed_at >= RENEWAL_S:
+            try:
+                await client.lease_keep_alive_once(self._lease)
+                self._renewed_at = now
+            except LeaseNotFound:
+                self._lease = 0
+        return bool(self._lease)
+
+    def observe(self, stored: KeyValue | None) -> None:
+        """Takes the status key as a quorum has just returned it. report() replaces a key that is not this process's."""
+        if stored and stored.lease != self._lease == self._written_lease != 0:
+            self._is_overwritten = True
+        if not (stored and self._status) or (stored.value, stored.lease) != (
+            self._status.encode(),
+            self._lease,
+        ):
+            self._status = None
+
     async def report(self, client: Client, host_id: str, status: HostStatus) -> None:
         """Writes the status if the store has another one, and renews the lease when it is due. Raises ClientError."""
-        if status == self._status and time.monotonic() - self._renewed_at < TTL_S / 4:
-            return
-        try:
-            is_alive = bool(self._lease and await client.lease_keep_alive_once(self._lease))
-        except LeaseNotFound:
-            is_alive = False
-        if not is_alive:
+        if status != self._status:
+            self._renewed_at = -math.inf  # The lease may have been revoked.
+        if not await self.renew(client):
             self._lease = (await client.lease_grant(TTL_S)).id
-        # The round has just read from a quorum, so the member has this host's earlier writes.
-        stored = (await client.get(key := STATUSES + host_id, serializable=True)).kvs
-        if self._written_lease == self._lease and stored and stored[0].lease != self._lease:
+            self._status, self._renewed_at = None, time.monotonic()
+        elif self._is_overwritten:
             self._is_shared_until = time.monotonic() + TTL_S
-        if [(kv.value, kv.lease) for kv in stored] != [(status.encode(), self._lease)]:
-            await client.put(key, status.encode(), lease=self._lease)
-        self._written_lease = self._lease
-        self._status, self._renewed_at = status, time.monotonic()
+        self._is_overwritten = False
+        if status != self._status:
+            await client.put(STATUSES + host_id, status.encode(), lease=self._lease)
+            self._status, self._written_lease = status, self._lease

@@ -11,11 +11,10 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvstore.client import Client, ClientError, Op, results
-from kvstore.client.results import Member, RangeResult
-from kvstore.client.rpc import methods
+from kvstore.client import Client, ClientError, Op
+from kvstore.client.results import KeyValue, Member, RangeResult
 from kvstore.client.rpc.sources import EndpointsFile, followed
-from kvstore.hosts.records import CLUSTER_KEY, RECORDS, SETTINGS_KEY, Fleet, Unavailable
+from kvstore.hosts.records import CLUSTER_KEY, RECORDS, SETTINGS_KEY, STATUSES, Fleet, Unavailable
 from kvstore.up import layout
 from kvstore.up.files import HostFiles
 from kvstore.up.managed.state import HostState
@@ -28,6 +27,7 @@ class View:
     members: list[Member]
     fleet: Fleet
     endpoint: str  # the one that has responded
+    status: KeyValue | None = None  # the host's own
 
     def endpoints(self, state: HostState) -> list[str]:
         """Returns the voters' client URLs. The host's own member may be about to restart at a new address."""
@@ -59,7 +59,10 @@ async def read_managed(client: Client, state: HostState) -> View:
     """Returns the present view. Raises ClientError, and Unavailable if the host must not follow what it has read."""
     members = await client.members()
     endpoint = client.caller.choice.pinned
-    fleet = await _read_records(client, state, serializable=False)
+    keys = CLUSTER_KEY, SETTINGS_KEY, RECORDS + state.id, STATUSES + state.id
+    result = await client.txn(success=[Op.get(key) for key in keys])
+    *records, status = (response.kvs for response in result.responses if isinstance(response, RangeResult))
+    fleet = Fleet.parse(((kv.key, kv.value) for kvs in records for kv in kvs), result.header.revision)
     if endpoint != client.caller.choice.pinned:  # The two responses could come from different generations.
         raise Unavailable(f"{endpoint.name} has stopped responding")
     if fleet.cluster is None:
@@ -69,24 +72,7 @@ async def read_managed(client: Client, state: HostState) -> View:
             f"the key {CLUSTER_KEY} at {endpoint.name} {objection}; if it was overwritten, a running member host "
             "restores it"
         )
-    return View(members, fleet, endpoint.name)
-
-
-async def seems_current(view: View, client: Client, state: HostState) -> bool:
-    """Returns whether a member's own copy still matches a managed host's view. This involves no other member, so the
-    result may be stale. Raises ClientError."""
-    listed, fleet = await asyncio.gather(
-        client.caller.read(methods.MEMBER_LIST, methods.MEMBER_LIST.request()),
-        _read_records(client, state, serializable=True),
-    )
-    return view == View(list(map(results.member, listed.members)), fleet, client.caller.choice.pinned.name)
-
-
-async def _read_records(client: Client, state: HostState, *, serializable: bool) -> Fleet:
-    keys = CLUSTER_KEY, SETTINGS_KEY, RECORDS + state.id
-    result = await client.txn(success=[Op.get(key, serializable=serializable) for key in keys])
-    ranges = [response for response in result.responses if isinstance(response, RangeResult)]
-    return Fleet.parse((kv.key, kv.value) for response in ranges for kv in response.kvs)
+    return View(members, fleet, endpoint.name, next(iter(status), None))
 
 
 async def search(urls: Iterable[str], certs: Path, read: Callable[[Client], Awaitable[View]]) -> View | None:

@@ -50,6 +50,7 @@ def keys_by_name(own_id, other_id):
         "own status": f"/kvstore/hosts/status/{own_id}",
         "other record": f"/kvstore/hosts/records/{other_id}",
         "other status": f"/kvstore/hosts/status/{other_id}",
+        "member lists": f"/kvstore/hosts/members/{other_id}",
         "removed": "/kvstore/hosts/removed",
         "tokens": "/kvstore/hosts/tokens/1",
         "issued": "/kvstore/hosts/issued/clients/app",
@@ -72,7 +73,7 @@ ALLOWED = {
     "proxy": read("services", "routes") | readwrite("certificates"),
     "announcer": readwrite("services", "routes"),
     "host": readwrite("services", "routes", "own status")
-    | read("certificates", "cluster", "settings", "own record")
+    | read("certificates", "cluster", "settings", "own record", "member lists")
     | {"renew its host"},
     "backup": read(*ALL_KEYS) | {"save a snapshot"},
     "admin": readwrite(*ALL_KEYS) | ADMINISTRATION | {"save a snapshot"},

@@ -1,18 +1,11 @@
-"""The work of an enrollment and of an idle agent, which is counted instead of timed."""
+"""The work of an enrollment, which is counted instead of timed."""
 
 import random
 
 import pytest
 
-from kvstore.hosts import joining, store
+from kvstore.hosts import store, users
 from kvstore.hosts.records import RECORDS, STATUSES, Fleet, Host, HostStatus
-from kvstore.up.agent import follower as followers
-from kvstore.up.agent import loop
-from kvstore.up.agent import view as views
-from kvstore.up.agent.health import Health
-from kvstore.up.agent.presence import Presence
-from kvstore.up.files import HostFiles
-from kvstore.up.managed import enrollment
 
 
 def record_calls(monkeypatch, owner, name):
@@ -49,24 +42,10 @@ async def test_cached_records_follow_changes_deletions_and_invalid_values(site):
 
 
 @pytest.mark.slow
-async def test_an_agent_skips_a_few_rounds_but_only_while_nothing_happens(site, monkeypatch):
-    files = HostFiles(site.path / "web")
-    files.path.mkdir()
-    applicant = enrollment.prepare(files, name="web", address="127.0.0.1", is_member=False)
-    state = enrollment.install(files, await joining.join(await site.token(), applicant), applicant)
-    follower = followers.ManagedFollower(files, files.identity("host"), Health(), Presence())
-    monkeypatch.setattr(loop, "ROUND_S", 0)
-    monkeypatch.setattr(followers, "SKIP_TIMEOUT_S", 20)
-    async with views.following_client(files, files.identity("host")) as client:
-        for change in (
-            lambda: store.write_settings(site.admin, {"a": "c"}),
-            lambda: site.admin.member_add(["https://127.0.0.2:1"], learner=True),
-        ):
-            await follower.follow(client, state, {"status": "ready"})
-            reads = record_calls(monkeypatch, views, "seems_current")
-            await loop.until_next_round(follower, client, state)
-            assert len(reads) == loop.SKIPPED_ROUNDS_MAX
-            await change()
-            assert not await follower.can_skip_round(client, state)
-        await follower.follow(client, state, {"status": "unhealthy"})
-        assert not await follower.can_skip_round(client, state)
+async def test_the_enrollment_of_a_plain_host_lists_no_roles(site, monkeypatch):
+    token = await site.token()
+    listings = record_calls(monkeypatch, users, "revoked")
+    await (await site.machine().join(token)).renew()
+    assert not listings
+    await site.first.renew()
+    assert listings

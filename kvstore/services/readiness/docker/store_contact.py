@@ -10,7 +10,7 @@ from kvstore.client.errors import ConnectionLost, PermissionDenied, RequestTimeo
 from kvstore.services.readiness.announcer_pool import AnnouncerPool
 from kvstore.shared.instance import ROOT
 
-INTERVAL_S = 1.0
+INTERVAL_S, READ_S = 1.0, 8.0  # between checks, and between reads while the connection works
 TOLERANCE_S = 5.0
 """Seconds for which a failure is not reported, so that an election or a member's restart goes unnoticed."""
 
@@ -21,7 +21,7 @@ class StoreContact:
     def __init__(self, pool: AnnouncerPool, *, needs_all_services: bool) -> None:
         self._pool = pool
         self._needs_all_services = needs_all_services
-        self._worked_at = time.monotonic()
+        self._worked_at = self._read_due_at = time.monotonic()
         self._error: Exception | None = None
 
     @property
@@ -46,7 +46,10 @@ class StoreContact:
 
     async def _read(self, client: Client) -> ClientError | None:
         try:
-            await client.get(ROOT)
+            if self._error or time.monotonic() >= self._read_due_at:
+                self._read_due_at = time.monotonic() + READ_S
+                await client.get(ROOT)
+            await client.caller.connect(client.caller.choice.pinned, INTERVAL_S)
         except ClientError as error:
             if self._needs_all_services or not isinstance(error, PermissionDenied):
                 return error

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 
 from kvstore.client import Client, ClientError
 from kvstore.client.errors import AuthenticationFailed, NoUserName, PermissionDenied, Unauthenticated
+from kvstore.client.rpc.sources import EndpointsFile, source_of
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 
 CHECK_S = 2.0
-"""The seconds between two checks, and the time limit of each."""
+"""The seconds between two looks at the watches, and the time limit of a check."""
+HUNG_S = 8.0
+"""The most seconds between two checks on a host without an agent, so that a hung store is reported within 15 s."""
 MIN_FAILURES = 2
 """The number of consecutive failed checks that make a problem, so that a quick restart of the member does not."""
 SHORTAGE_S = 5.0
@@ -33,7 +36,7 @@ def resource_problem(proxy: BuiltinProxy) -> str:
 
 
 class StoreCheck:
-    """Reads one key of each prefix periodically, because to a watch a stalled store looks like an idle one.
+    """Reads one key of each prefix whenever the client's watches are disturbed, to find out why.
     `problem` is the cause and the remedy of a lasting failure, or ""."""
 
     def __init__(self, client: Client, prefixes: Sequence[bytes]) -> None:
@@ -44,10 +47,21 @@ class StoreCheck:
     async def run(self) -> None:
         failure_count = 0
         while True:
+            streams = set(self._client.caller.streams)
             problem = await self._check()
             failure_count = failure_count + 1 if problem else 0
             self.problem = problem if failure_count >= MIN_FAILURES else ""
-            await asyncio.sleep(CHECK_S / 4 if problem else CHECK_S)
+            await (asyncio.sleep(CHECK_S / 4) if problem else self._until_disturbed(streams))
+
+    async def _until_disturbed(self, streams: Set[object]) -> None:
+        caller = self._client.caller
+        # To a watch, a hung store looks like an idle one. An agent, which keeps the endpoints, reports that itself.
+        has_agent = isinstance(source_of(caller.settings.endpoints), EndpointsFile)
+        due_at = time.monotonic() + HUNG_S - CHECK_S / 2
+        while has_agent or time.monotonic() < due_at:
+            await asyncio.sleep(CHECK_S)
+            if not streams or caller.streams != streams:
+                return
 
     async def _check(self) -> str:
         try:
