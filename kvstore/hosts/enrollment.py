@@ -58,9 +58,15 @@ async def _record(
 ) -> tuple[Fleet, Host, list[pb.Member]]:
     """Changes the record and the membership, one step at a time, until both agree with the application."""
     token_keys = [TOKENS + caller.removeprefix("join-")] if caller and is_join_name(caller) else []
+    is_renewal = caller is not None and not is_join_name(caller)
     host = None
     while True:
-        fleet, now_s = await cache.load(client, [RECORDS + host_id, *token_keys]), int(time.time())
+        fleet, depends_on = await store.load_host(client, host_id) if is_renewal else Fleet(), [CLUSTER_KEY]
+        # Only a new name or a peer URL can conflict with the other hosts.
+        if host_id not in fleet.hosts or fleet.hosts[host_id].role == MEMBER:
+            fleet = await cache.load(client, [RECORDS + host_id, *token_keys])
+            depends_on += [RECORDS, *token_keys]
+        now_s = int(time.time())
         members, revoked = await asyncio.gather(
             store.members(client), _revoked(client, fleet, caller, host_id)
         )
@@ -69,7 +75,6 @@ async def _record(
             await removal.purge(client, host)
         role = admission.role_for(caller, host_id, fleet, revoked, now_s)
         host = admission.plain_record(host_id, application, fleet, now_s)
-        is_renewal = caller is not None and not is_join_name(caller)
         if role == MEMBER and is_renewal and store.member_of(host, members) is None:
             await removal.demote(client, fleet, host)  # A host cannot undo the removal of its member.
             continue
@@ -78,7 +83,7 @@ async def _record(
         elif application.has_member_data and host_id not in fleet.hosts:
             raise Refused("this host has a member, so it needs a token from `kvctl host token --member`")
         change = {RECORDS + host_id: host.encode()}
-        if not await store.commit(client, fleet, change, [CLUSTER_KEY, RECORDS, *token_keys]):
+        if not await store.commit(client, fleet, change, depends_on):
             continue
         member = store.member_of(host, members)
         if role == MEMBER and member is None:

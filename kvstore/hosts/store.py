@@ -29,6 +29,17 @@ async def load(client: aio.Client) -> Fleet:
     return Fleet.parse(((kv.key, kv.value) for kv in result.kvs), result.header.revision)
 
 
+async def load_host(client: aio.Client, host_id: str) -> Fleet:
+    """Returns the cluster, the settings, the private values and the record of one host."""
+    result = await client.txn(success=_reads([RECORDS + host_id]))
+    kvs = (kv for each in result.responses if isinstance(each, RangeResult) for kv in each.kvs)
+    return Fleet.parse(((kv.key, kv.value) for kv in kvs), result.header.revision)
+
+
+def _reads(keys: Iterable[str]) -> list[aio.Op]:
+    return [aio.Op.get(PRIVATE, prefix=True), *map(aio.Op.get, (CLUSTER_KEY, SETTINGS_KEY, *keys))]
+
+
 class RecordCache:
     """Remembers the hosts' records, so that each enrollment fetches only those that have changed."""
 
@@ -38,8 +49,7 @@ class RecordCache:
     async def load(self, client: aio.Client, keys: Iterable[str]) -> Fleet:
         """Returns the present cluster, settings, private values and hosts, and the given keys. A record that the
         caller may commit() must be among these keys."""
-        reads = [aio.Op.get(PRIVATE, prefix=True), *map(aio.Op.get, (CLUSTER_KEY, SETTINGS_KEY, *keys))]
-        known = self._known
+        reads, known = _reads(keys), self._known
         while True:
             changed = aio.Op.get(RECORDS, prefix=True, min_mod_revision=known.revision + 1)
             result = await client.txn(success=[changed, *reads])

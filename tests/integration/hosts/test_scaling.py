@@ -49,3 +49,16 @@ async def test_the_enrollment_of_a_plain_host_lists_no_roles(site, monkeypatch):
     assert not listings
     await site.first.renew()
     assert listings
+
+
+@pytest.mark.slow
+async def test_the_renewal_of_a_plain_host_involves_no_other_record(site, monkeypatch):
+    machine = await site.machine().join(await site.token())
+    scans, commits = (
+        record_calls(monkeypatch, store.RecordCache, "load"),
+        record_calls(monkeypatch, store, "commit"),
+    )
+    await machine.renew()
+    assert not scans and RECORDS not in commits[-1][-1]
+    await site.first.renew()
+    assert scans and RECORDS in commits[-1][-1]
