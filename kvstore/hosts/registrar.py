@@ -65,6 +65,7 @@ class Registrar:
         self._passes_to_wait = STALE_COPY_PASSES
         self._lock = asyncio.Lock()
         self._cache = store.RecordCache()
+        self.revoked: dict[str, int] = {}  # the revocations that the last upkeep has read
         self.revision = 0  # the revision that the last upkeep has read
         self.idle_until_s = 0.0  # the Unix time until which only a change in the store needs another upkeep
 
@@ -122,7 +123,7 @@ class Registrar:
         if self._copy is None:
             self._copy = read_copy(self._copy_path)
         fleet, revoked = await store.load(client), await users.revoked(client)
-        self.revision = fleet.revision
+        self.revision, self.revoked = fleet.revision, revoked
         if fleet.cluster is None or not self._may_follow(fleet.cluster):
             self._passes_to_wait -= 1
             saved = self._copy.cluster

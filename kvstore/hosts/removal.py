@@ -40,15 +40,23 @@ async def remove(
         if host.role == MEMBER:
             await stack.enter_async_context(_between_restarts(client, on_wait))
             await _check_dispensable(client, fleet, host)
+        await _alert_registrars(client, host)
         await users.revoke(client, [label("host", host.id)])
         try:
-            await client.delete(
-                STATUSES + host.id
-            )  # This wakes the registrars, which cannot watch revocations.
             await purge(client, host)
         except aio.ClientError:
             if own_label not in (label("admin", host.id), *host.held):
                 raise
+
+
+async def _alert_registrars(client: aio.Client, host: Host) -> None:
+    """Causes a harmless event, after which the registrars look for revocations, which they cannot watch."""
+    key = RECORDS + host.id
+    try:
+        await client.txn([aio.Compare.version(key) > 0], [aio.Op.put(key, b"", ignore_value=True)])
+    except aio.ClientError:  # A store that rejects writes must not prevent the revocation.
+        with contextlib.suppress(aio.ClientError):
+            await client.delete(STATUSES + host.id)
 
 
 @contextlib.asynccontextmanager

@@ -126,7 +126,7 @@ class Program:
         warnings = []
         for copy in self.copies:
             try:
-                with open(self.paths[copy], "rb") as file:
+                with open(self.paths[copy], "rb", buffering=0) as file:
                     content = file.read()
                 if content != os.pread(copy, len(content) + 1, 0):
                     os.ftruncate(copy, os.pwrite(copy, content, 0))

@@ -189,8 +189,10 @@ class Supervisor:
         if child := self._child_with(int.from_bytes(ancillary[0][2][:4], sys.byteorder) if ancillary else 0):
             lines = child.program.with_real_paths(message, child.pid).decode(errors="replace").split("\n")
             variables = dict(line.partition("=")[::2] for line in lines)
-            with contextlib.suppress(KeyError, ValueError, RecursionError):
-                child.details = json.loads(variables["X_DETAILS"])
+            with contextlib.suppress(KeyError, ValueError, RecursionError, OSError):
+                previous, child.details = child.details, json.loads(variables["X_DETAILS"])
+                if child.program.name == MEMBER and child.details != previous:
+                    os.utime(self._lock)  # An idle agent asks for the state only after this file has changed.
             with contextlib.suppress(KeyError, ValueError, TypeError, RecursionError):
                 child.findings = [str(finding) for finding in json.loads(variables["X_FINDINGS"])]
             # A host that the agent has just changed must not be reported as ready.

@@ -50,11 +50,14 @@ class EndpointsFile:
 
     def __init__(self, path: str) -> None:
         self._path = os.path.abspath(path)
+        self._valid_line: str | None = None
 
     def read(self) -> Mapping[str, str]:
         with open(self._path, encoding="utf-8") as file:
             line = file.readline(SETTINGS_BYTES_MAX).strip()
-        parse_endpoints(line)
+        if line != self._valid_line:
+            parse_endpoints(line)
+            self._valid_line = line
         return {"endpoints": line}
 
 

@@ -7,7 +7,7 @@ import contextlib
 import json
 from collections.abc import Callable
 
-from kvstore.shared.system import sd_notify
+from kvstore.shared.system import sd_notify, ticks
 
 DETAILS_BYTES_MAX = 100_000
 """The size limit of the details, which must fit into one datagram."""
@@ -41,4 +41,4 @@ class Heartbeat:
         """Sends the state periodically until canceled. Returns immediately if there is no watchdog."""
         while limit_s := sd_notify.watchdog_s():
             self.send()
-            await asyncio.sleep(limit_s / 2)
+            await asyncio.sleep(ticks.until_next_s(limit_s / 2))

@@ -8,24 +8,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import random
 import time
 from collections.abc import Iterable
 from pathlib import Path
 
 from kvstore.client import Client, ClientError
 from kvstore.client.watch import Resumed, Watch, end_on_resume
+from kvstore.shared.system import ticks
 
 RECONCILE_S = 60.0
 """The most seconds between two reads, as a safety net for changes that cause no event."""
 TICK_S = 1.0
 """The seconds between two looks at the host's own state, which cost no request."""
-_PHASE = random.random()
 
 
 def until_tick_s() -> float:
-    """Returns the seconds until the next tick. All loops of a process share their ticks, which saves wakeups."""
-    return TICK_S * (1.1 - (time.monotonic() / TICK_S + _PHASE) % 1)
+    """Returns the seconds until the next tick."""
+    return ticks.until_next_s(TICK_S)
 
 
 def stamp(path: Path) -> object:
@@ -45,6 +44,7 @@ class Changes:
         self._watches: dict[Watch, asyncio.Task[None]] = {}
         self._endpoint = client.caller.choice.pinned
         self._read_revision = self._changed_revision = 0
+        self.changed_at = 0.0  # the monotonic time of the last event or interruption
 
     @property
     def is_pending(self) -> bool:
@@ -56,6 +56,7 @@ class Changes:
         if not self._is_watching():
             await self.stop()
             self._endpoint, self._changed_revision = self._client.caller.choice.pinned, 0
+            self.changed_at = time.monotonic()
             for key in self._keys:
                 watch = self._client.watch(key, prefix=key.endswith("/"), start_revision=revision + 1)
                 watch.on_resumed = end_on_resume
@@ -85,4 +86,5 @@ class Changes:
                 async for batch in watch:
                     if batch.events:
                         self._changed_revision = max(self._changed_revision, batch.revision)
+                        self.changed_at = time.monotonic()
                         self._wake.set()

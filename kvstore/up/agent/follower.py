@@ -53,7 +53,7 @@ class Follower:
             if state == self._files.state():
                 self._save_endpoints(view, state)
 
-    async def probe_if_due(self, state: HostState) -> None:
+    async def probe_if_due(self, client: Client, state: HostState) -> None:
         """Makes the comparisons with the members that fall between two rounds. Raises like follow()."""
 
     async def _read(self, client: Client, state: HostState) -> View:
@@ -148,9 +148,10 @@ class ManagedFollower(Follower):
             if is_healthy and has_role and is_own_view and not _needs_enrollment(state, view):
                 self.settled_view = view
 
-    async def probe_if_due(self, state: HostState) -> None:
+    async def probe_if_due(self, client: Client, state: HostState) -> None:
         if time.monotonic() >= self._probe_due_at:
-            await self._probe_members(state)
+            # Only member hosts keep their connections, because they are few and probe often.
+            await self._probe_members(state, client if state.member else None)
             self._probe_due_at = time.monotonic() + (MEMBER_PROBE_S if state.member else PROBE_S)
 
     async def _read(self, client: Client, state: HostState) -> View:
@@ -160,10 +161,10 @@ class ManagedFollower(Follower):
         # A seed can be a DNS name that is in no member's certificate.
         return secure(list(urls), MEMBER_DNS_NAME)
 
-    async def _probe_members(self, state: HostState) -> None:
+    async def _probe_members(self, state: HostState, client: Client | None = None) -> None:
         """Compares the clock and the generation with the members'. Raises Unavailable after a recovery, because this
         round's state and endpoints are then out of date."""
-        members = await generation.ask_members(self._files, state)
+        members = await generation.ask_members(self._files, state, client)
         self._health.find("clock", clock_problem(members))
         if news := generation.follow_latest(self._files, members):
             log.warning("%s", news)

@@ -13,6 +13,7 @@ import logging
 import random
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -50,7 +51,7 @@ class Agent:
         self._health, self._presence = Health(), Presence()
         self._has_followed = False
         self._inspected_at = 0.0
-        # The supervisor rewrites its lock file as soon as a part fails.
+        # The supervisor changes its lock file as soon as a part or the archive fails.
         self._stamped_paths = [
             path / name for name in (layout.LOCK, layout.STATE, layout.ENDPOINTS, layout.SETTINGS)
         ]
@@ -111,7 +112,8 @@ class Agent:
                 view = follower.settled_view
                 if view and supervisor.get("status") == "ready" and not self._health.has_failures:
                     with self._health.attempt(FOLLOW):
-                        await idle.wait(view, self._change_detector(host, state, follower, stamps))
+                        probe = partial(follower.probe_if_due, client, state)
+                        await idle.wait(view, self._change_detector(host, state, supervisor, stamps, probe))
                 else:
                     await idle.stop()
                     await asyncio.sleep(ROUND_S * random.uniform(0.8, 1.2))
@@ -125,7 +127,12 @@ class Agent:
         self._inspected_at = time.monotonic()
 
     def _change_detector(
-        self, host: Host, state: HostState, follower: Follower, stamps: list[object]
+        self,
+        host: Host,
+        state: HostState,
+        supervisor: dict[str, Any],
+        stamps: list[object],
+        probe: Callable[[], Awaitable[None]],
     ) -> Callable[[], Awaitable[bool]]:
         """Returns a function that tells whether the host's files, parts or findings have changed since its round."""
         reported, had_address = self._health.findings, not address.is_foreign(state.address)
@@ -133,9 +140,9 @@ class Agent:
         async def has_changed() -> bool:
             if stamps != self._stamps() or self._health.has_failures:
                 return True
-            await follower.probe_if_due(state)
+            await probe()
             if time.monotonic() - self._inspected_at >= (ROUND_S if state.member else INSPECTION_S):
-                self._inspect(host, await self._ask_supervisor() if state.member else {})
+                self._inspect(host, supervisor)
                 if had_address and address.is_foreign(state.address):
                     return True
             return reported != self._health.findings

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from kvstore.client import Client
-from kvstore.hosts import quorum, store
+from kvstore.hosts import quorum, store, users
 from kvstore.hosts.records import MEMBER_LISTS, ROOT, Unavailable
 from kvstore.hosts.registrar import Registrar
 from kvstore.up import layout, status
@@ -28,6 +28,8 @@ from kvstore.up.managed.state import HostState
 
 RESTART_S = 60.0
 """The most seconds for which a restarting member keeps the others waiting."""
+ALERT_S = 5.0
+"""The seconds for which a registrar looks for revocations after an event. A removal revokes with its next request."""
 _JOBS = _ENROLL, _UPKEEP, _ARCHIVE, _PUBLISH = (
     "enroll other hosts",
     "maintain the host records",
@@ -106,14 +108,19 @@ class MemberDuties:
             await changes.stop()
 
     async def _keep_records(self, client: Client, registrar: Registrar) -> None:
+        changes = Changes(client, [ROOT])
+
         async def upkeep() -> int:
             await registrar.upkeep()
             return registrar.revision
 
         async def is_due() -> bool:
-            return time.time() >= registrar.idle_until_s
+            if changes.is_pending or time.time() >= registrar.idle_until_s:
+                return True
+            is_alert = time.monotonic() < changes.changed_at + ALERT_S
+            return is_alert and await users.revoked(client) != registrar.revoked
 
-        await self._on_change(_UPKEEP, Changes(client, [ROOT]), upkeep, is_due)
+        await self._on_change(_UPKEEP, changes, upkeep, is_due)
 
     async def _keep_archive(self, client: Client) -> None:
         seen_path = self._files.path / layout.ARCHIVE_SEEN

@@ -1,7 +1,8 @@
 """Makes the member list watchable, which it is not in etcd's API. Each member host keeps its hash in a leased key.
 
-Invariant: the keys only save requests. A host polls the list unless there are such keys and all of them match the list
-that it knows, so it also follows member hosts that write none, as in 0.5.0 or on a full store.
+Invariant: the keys only save requests. A host polls the list unless a quorum of the members has such keys, and all keys
+match the list that it knows. Every change of the list then involves a member whose host publishes the change, even if
+other member hosts write no key, as in 0.5.0. Values are only compared, so another hash would only cause polling.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class Subscriber:
 
     def __init__(self, client: Client, wake: asyncio.Event) -> None:
         self._client, self._changes = client, Changes(client, [MEMBER_LISTS], wake)
-        self._digests: set[bytes] = set()
+        self._digests: list[bytes] = []
         self._denied_until = 0.0
 
     async def is_current(self, members: list[Member]) -> bool:
@@ -74,12 +75,13 @@ class Subscriber:
             try:
                 result = await self._client.get(MEMBER_LISTS, prefix=True)
             except PermissionDenied:
-                self._digests, self._denied_until = set(), time.monotonic() + RECONCILE_S
+                self._digests, self._denied_until = [], time.monotonic() + RECONCILE_S
             else:
                 # A registrar of 0.5.0 restores a deleted key without its lease.
-                self._digests = {kv.value for kv in result.kvs if kv.lease}
+                self._digests = [kv.value for kv in result.kvs if kv.lease]
                 await self._changes.watch_after(result.revision)
-        if self._digests == {known := _digest(members)}:
+        known, voter_count = _digest(members), sum(not each.is_learner for each in members)
+        if set(self._digests) == {known} and 2 * len(self._digests) > voter_count:
             return True
         listed = await self._client.caller.read(methods.MEMBER_LIST, methods.MEMBER_LIST.request())
         return known == _digest(list(map(results.member, listed.members)))

@@ -5,6 +5,7 @@ Invariant: once a host has heard of a later generation, from a token or from a m
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from dataclasses import replace
 
@@ -15,13 +16,23 @@ from kvstore.up.managed import known_members
 from kvstore.up.managed.state import HostState
 
 
-async def ask_members(files: HostFiles, state: HostState) -> list[Description]:
+async def ask_members(files: HostFiles, state: HostState, client: Client | None = None) -> list[Description]:
     """Returns what the members of the host's cluster say at all addresses that the host knows. They respond even if
-    they do not know this host, as after a restore from a backup that is older than the host. Raises ValueError and
-    OSError."""
-    urls = sorted(known_members.client_urls(files, state))
+    they do not know this host, as after a restore from a backup that is older than the host. A `client` saves the
+    TLS handshakes with the present voters. Raises ValueError and OSError."""
+    urls = known_members.client_urls(files, state)
+    # Any other URL gets a new connection, because a seed's DNS name may now lead to the recovered member.
+    voters = urls.intersection(files.endpoints() if client else ())
+    requests = [describe_all(client, sorted(voters))] if client else []
+    if others := sorted(urls - voters):
+        requests.append(_connect_and_describe(files, others))
+    groups = await asyncio.gather(*requests)
+    return [each for group in groups for each in group if each.cluster_uid == state.cluster]
+
+
+async def _connect_and_describe(files: HostFiles, urls: list[str]) -> list[Description]:
     async with Client(urls, certs_dir=files.identity("host"), wait_for_endpoints=False) as client:
-        return [each for each in await describe_all(client, urls) if each.cluster_uid == state.cluster]
+        return await describe_all(client, urls)
 
 
 def follow_latest(files: HostFiles, members: list[Description]) -> str:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -10,14 +11,16 @@ import pytest
 from kvstore.client.rpc import methods
 from kvstore.client.rpc.caller import Caller
 from kvstore.client.rpc.sources import source_of
-from kvstore.hosts import joining, store
+from kvstore.hosts import joining, removal, store, users
 from kvstore.hosts.records import CLUSTER_KEY, MEMBER_LISTS, STATUSES, TOKENS, TokenRecord
+from kvstore.services.readiness.checks import store_access
+from kvstore.services.readiness.docker import store_contact
 from kvstore.services.routing.builtin.startup import health
 from kvstore.shared.instance import ROOT
 from kvstore.up import layout
 from kvstore.up.agent import changes, idle, loop, member_duties, presence
 from kvstore.up.agent.health import Health
-from kvstore.up.agent.member_news import Publisher
+from kvstore.up.agent.member_news import Publisher, Subscriber, _digest
 from kvstore.up.agent.view import following_client
 from kvstore.up.files import HostFiles
 from kvstore.up.managed import enrollment
@@ -76,6 +79,7 @@ async def web(site, monkeypatch):
         monkeypatch.setattr(module, name, TICK_S)
     for module, name in ((idle, "RECONCILE_S"), (member_duties, "RECONCILE_S"), (loop, "INSPECTION_S")):
         monkeypatch.setattr(module, name, 1e6)
+    monkeypatch.setattr(member_duties, "ALERT_S", 0)
     host.is_quiet = is_quiet
     async with (
         running(member_duties.MemberDuties(first, first.state(), Health()).run()) as host.duties,
@@ -131,6 +135,57 @@ async def test_a_new_member_is_followed(site, web, is_published):
         await Publisher(site.admin, site.first.id).publish()
         async with following_client(web.files, web.files.identity("host")) as client:
             assert (await client.get(MEMBER_LISTS, prefix=True)).kvs
+
+
+async def test_hashes_replace_the_member_list_only_if_a_quorum_has_them_and_all_match(site):
+    [member] = await site.admin.members()
+    outdated = [replace(member, id=number) for number in range(3)]
+    lease, digest = (await site.admin.lease_grant(60)).id, _digest(outdated)
+    steps = (digest, lease, False), (digest, 0, False), (digest, lease, True), (b"\xff", lease, False)
+    for number, (value, lease_id, is_trusted) in enumerate(steps):
+        await site.admin.put(f"{MEMBER_LISTS}{number}", value, lease=lease_id)
+        subscriber = Subscriber(site.admin, asyncio.Event())
+        assert await subscriber.is_current(outdated) == is_trusted
+        await subscriber.stop()
+
+
+async def test_an_interrupted_removal_of_an_absent_host_is_completed(site, web, monkeypatch):
+    absent, revoke = await site.machine().join(await site.token()), users.revoke
+    await until(web.is_quiet)
+    monkeypatch.setattr(member_duties, "ALERT_S", 3)
+    await asyncio.sleep(3)  # The alert that the join has caused must be over.
+
+    async def revoke_and_stop(*arguments):
+        monkeypatch.setattr(users, "revoke", revoke)
+        await asyncio.sleep(10 * TICK_S)  # The registrar's first look must come too early.
+        await revoke(*arguments)
+        raise InterruptedError
+
+    monkeypatch.setattr(users, "revoke", revoke_and_stop)
+    fleet = await site.fleet()
+    with pytest.raises(InterruptedError):
+        await removal.remove(site.admin, fleet, fleet.hosts[absent.id])
+    await fleet_has(site, lambda fleet: absent.id not in fleet.hosts)
+
+
+@pytest.mark.parametrize("failure", ["deleted user", "revoked certificate", "dead member"])
+async def test_an_idle_announcer_notices_a_failure_without_polling(site, web, monkeypatch, failure):
+    monkeypatch.setattr(store_contact, "INTERVAL_S", TICK_S)
+    monkeypatch.setattr(store_contact, "TOLERANCE_S", 0.5)
+    monkeypatch.setattr(store_access, "READ_WITH_AGENT_S", 1e6)
+    async with following_client(web.files, web.files.identity("announcer")) as client:
+        pool = SimpleNamespace(client=client, store_error=lambda: None)
+        contact = store_contact.StoreContact(pool, needs_all_services=True)
+        async with running(contact.run()):
+            await until(web.is_quiet)
+            await until(lambda: not contact.problem)
+            if failure == "deleted user":
+                await users.delete(site.admin, web.id, ["announcer"])
+            elif failure == "revoked certificate":
+                await users.revoke(site.admin, [f"clients/announcer-{web.id}"])
+            else:
+                site.first.member.kill()
+            await until(lambda: "the store" in contact.problem)
 
 
 async def test_an_idle_host_stays_present_and_a_dead_one_does_not(site, web, monkeypatch):

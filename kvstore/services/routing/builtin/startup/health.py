@@ -9,8 +9,9 @@ from collections.abc import Sequence, Set
 
 from kvstore.client import Client, ClientError
 from kvstore.client.errors import AuthenticationFailed, NoUserName, PermissionDenied, Unauthenticated
-from kvstore.client.rpc.sources import EndpointsFile, source_of
+from kvstore.services.readiness.checks.store_access import has_agent
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
+from kvstore.shared.system import ticks
 
 CHECK_S = 2.0
 """The seconds between two looks at the watches, and the time limit of a check."""
@@ -55,11 +56,10 @@ class StoreCheck:
 
     async def _until_disturbed(self, streams: Set[object]) -> None:
         caller = self._client.caller
-        # To a watch, a hung store looks like an idle one. An agent, which keeps the endpoints, reports that itself.
-        has_agent = isinstance(source_of(caller.settings.endpoints), EndpointsFile)
+        # To a watch, a hung store looks like an idle one.
         due_at = time.monotonic() + HUNG_S - CHECK_S / 2
-        while has_agent or time.monotonic() < due_at:
-            await asyncio.sleep(CHECK_S)
+        while has_agent(self._client) or time.monotonic() < due_at:
+            await asyncio.sleep(ticks.until_next_s(CHECK_S))
             if not streams or caller.streams != streams:
                 return
 
