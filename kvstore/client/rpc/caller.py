@@ -44,6 +44,7 @@ from kvstore.client.transport.stream import Stream
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Status
 from kvstore.shared.backoff import Backoff
+from kvstore.shared.system import ticks
 
 Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
@@ -389,7 +390,7 @@ class Caller:
         if self.closed or loop is not self._loop:
             return
         follow = weakref.WeakMethod(self._follow)
-        loop.call_later(FOLLOW_S, lambda: (alive := follow()) and alive(loop))
+        loop.call_later(ticks.until_next_s(FOLLOW_S), lambda: (alive := follow()) and alive(loop))
         self._read_source()
         for channel in self._channels.values():
             channel.use_current_certificates()
@@ -460,6 +461,11 @@ class Caller:
         self.has_connected = True
         if self._login is not None:
             await self._login.prepare(endpoint, timeout_s - (clock() - started))
+
+    async def ping(self, endpoint: Endpoint, timeout_s: float) -> None:
+        """Returns when the endpoint responds or fails, or after `timeout_s`."""
+        if not self.closed:
+            await self._channel(endpoint).ping(timeout_s)
 
     async def reach(self, limit_s: float) -> None:
         """Waits until an endpoint accepts a connection, and selects it for the next RPC. This is for applications that

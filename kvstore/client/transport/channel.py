@@ -11,6 +11,7 @@ sent its settings. If there is no such connection, the request was certainly not
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ssl
 
 from kvstore.client.endpoints import Endpoint
@@ -98,6 +99,14 @@ class Channel:
             raise self._unreachable(self._failure or self._timeout_failure(limit_s))
         dialing.result()
         raise self._unreachable(self._failure or _LOST)
+
+    async def ping(self, timeout_s: float) -> None:
+        """Returns when the server responds, the connection fails, or `timeout_s` has passed."""
+        if self._connection is not None and self.is_connected:
+            await self._connection.liveness.proven(timeout_s)
+        else:
+            with contextlib.suppress(Unreachable, ClientClosed):
+                await self.connect(timeout_s)
 
     async def _dial(self) -> None:
         limit_s = self._settings.dial_timeout_s

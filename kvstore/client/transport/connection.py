@@ -20,12 +20,11 @@ from typing import cast
 
 from kvstore.client.rpc.calls import Call, CallListener
 from kvstore.client.transport.http2 import Http2
-from kvstore.client.transport.liveness import Liveness
+from kvstore.client.transport.liveness import PUSH_INTERVAL_S, Liveness, push
 from kvstore.transport.wire.frames import ConnectionFault
 
 _PING = b"kvclient"  # the payload of a PING frame, which must have 8 bytes
 CLOSE_TIMEOUT_S = 0.25
-PUSH_INTERVAL_S = 0.1
 Address = str | tuple[str, int]
 HUNG_UP = "the server closed the connection"
 
@@ -59,9 +58,7 @@ class Connection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._close_timer: asyncio.TimerHandle | None = None
-        self._reservations: dict[
-            Call, float
-        ] = {}  # the longest time to stay parked for each call, in seconds
+        self._reservations: dict[Call, float] = {}  # the most seconds to stay parked for each call
         self.is_parked = False
         self.first_bytes = b""
         """The first bytes received, for diagnosing a server that did not begin with HTTP/2 settings."""
@@ -288,8 +285,8 @@ class Connection(asyncio.Protocol):
         if self._loop.time() >= deadline:
             self.abort(self.why, may_park=False)
             return
-        # Setting the option again sends the data that this host's own firewall or routes have held back.
-        self._set_option(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if self._transport is not None and not self._transport.is_closing():
+            push(self.socket)
         self._close_timer = self._loop.call_later(PUSH_INTERVAL_S, self._push_until, deadline)
 
     def _set_option(self, level: int, option: int, value: int | bytes) -> None:

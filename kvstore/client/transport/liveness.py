@@ -24,6 +24,7 @@ from typing import Protocol
 ACKNOWLEDGED_WITHIN_S = 0.5
 RETRANSMITS_MAX = 2  # reached after 0.8 s on a fast network, and later on a slow one
 PROBED_WITHIN_S = 0.2  # how long to wait for the response to a keepalive probe, on a fast network
+PUSH_INTERVAL_S = 0.1  # seconds between calls of push(); TCP itself retries only twice per second
 _LAST_READ_S = 0.001
 _TCP_KEEPALIVE = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}  # seconds, seconds, probes
 """The kernel sends and answers these probes, so 10,000 idle clients cost a member's host only a few percent of a
@@ -84,10 +85,11 @@ class Liveness:
         self._ack_timer: asyncio.TimerHandle | None = None
         self._silence_timer: asyncio.TimerHandle | None = None
         self._probe_timer: asyncio.TimerHandle | None = None
+        self._push_timer: asyncio.TimerHandle | None = None
         self._response: asyncio.Future[None] | None = None
 
     def end(self) -> None:
-        for timer in (self._ack_timer, self._silence_timer, self._probe_timer):
+        for timer in (self._ack_timer, self._silence_timer, self._probe_timer, self._push_timer):
             if timer is not None:
                 timer.cancel()
         self._notify_response()
@@ -129,6 +131,17 @@ class Liveness:
             self._connection.abort("the connection was lost: sent data is not acknowledged")
         elif unacknowledged:
             self.sent()
+
+    def retry_sooner(self) -> None:
+        """Calls push() periodically for as long as TCP is retrying."""
+        if self._push_timer is None:
+            self._push_while_unanswered()
+
+    def _push_while_unanswered(self) -> None:
+        self._push_timer = None
+        if unanswered_count(self._connection.socket):
+            push(self._connection.socket)
+            self._push_timer = self._loop.call_later(PUSH_INTERVAL_S, self._push_while_unanswered)
 
     def _check_probed(self) -> None:
         """Checks TCP's keepalive probes, which are sent after each second of silence. An unanswered probe is repeated
@@ -185,6 +198,13 @@ class Liveness:
                 self._check_silence()
 
         self._silence_timer = self._loop.call_later(self._answer_within_s, read_once_more)
+
+
+def push(sock: Socket | None) -> None:
+    """Makes TCP send the data that this host's own firewall or routes have held back."""
+    if sock is not None:
+        with contextlib.suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
 def unanswered_count(sock: Socket | None) -> int:

@@ -53,14 +53,18 @@ class Stream(Generic[Request, Response]):
 
     @property
     def is_parked(self) -> bool:
-        """Whether the client has given up the stream's connection without telling the server."""
-        return self._connection.is_parked and not self._connection.is_gone
+        """Whether the client has given up the stream or its connection without telling the server."""
+        is_abandoned = self._cancelled and not self._call.has_ended
+        return (is_abandoned or self._connection.is_parked) and not self._connection.is_gone
 
     def reserve(self, limit_s: float) -> None:
         """Keeps the socket open for `limit_s` after the client gives up the connection, or until release()."""
         self._connection.reserve(self._call, limit_s)
 
     def release(self, *, discard: bool = False) -> None:
+        """Ends the reservation and the RPC. `discard` drops the undelivered data of a parked connection."""
+        if self._ending is None:
+            self._connection.cancel(self._call)
         self._connection.release(self._call, discard=discard)
 
     def put(self, request: Request) -> None:
@@ -114,6 +118,11 @@ class Stream(Generic[Request, Response]):
         finally:
             self._may_wake = False
 
+    def retry_sooner(self) -> None:
+        """Makes a request that could not leave this host do so as soon as the network returns."""
+        if self._ending is None:
+            self._connection.liveness.retry_sooner()
+
     async def ping_or_abort(self, timeout_s: float) -> None:
         """Pings the server. If nothing arrives within `timeout_s`, aborts the connection and all of its RPCs."""
         if not await self._connection.liveness.proven(timeout_s):
@@ -143,6 +152,10 @@ class Stream(Generic[Request, Response]):
     def cancel(self) -> None:
         if self._ending is None and not self._cancelled:
             self._connection.cancel(self._call)
+        self.park()
+
+    def park(self) -> None:
+        """Fails all reads and writes, but leaves the RPC open at the server until release()."""
         self._cancelled = True
         _release(self._waiter)
         _release(self._writer)

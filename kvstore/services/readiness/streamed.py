@@ -37,6 +37,9 @@ STANDBY_RETRY_S = 1.0
 """Seconds between a standby announcer's attempts to announce a container that another announcer has registered. The
 standby has to poll, because after the other announcer crashes, the store sends no event until the grace period ends.
 """
+OUTAGE_TTL_FRACTION = 0.42
+"""The fraction of the TTL for which an announcer waits for a response while the network seems down. It covers an outage
+of 40% of the TTL, and leaves a quarter of the TTL for a failover."""
 # All instances of a process are renewed at the same time, so that the store reads and writes once for all of them.
 # The phase is random, which spreads the renewals of different processes.
 RENEWAL_PHASE = random.random()
@@ -142,12 +145,19 @@ class StreamRegistration:
         finally:
             self._stream = None
             if stream.is_parked:
-                self._parked_streams = [each for each in (*self._parked_streams, stream) if each.is_parked]
-                self._has_parked_announcement |= machine.state is State.ANNOUNCING
+                self._park(stream)
             else:
                 stream.release()
             machine.closed(cause)
             await stream.close()
+
+    def _park(self, stream: AnnounceStream) -> None:
+        """Keeps a stream that was given up, and releases the earlier ones that have ended meanwhile."""
+        for ended in [each for each in self._parked_streams if not each.is_parked]:
+            self._parked_streams.remove(ended)
+            ended.release()
+        self._parked_streams.append(stream)
+        self._has_parked_announcement |= self._machine.state is State.ANNOUNCING
 
     def _release_parked_streams(self) -> None:
         """Ends the earlier streams, whose requests are outdated now that a new stream works."""
@@ -171,29 +181,45 @@ class StreamRegistration:
         late_s = machine.granted_ttl_ms / 6000 * machine.patience
         if not self._has_lease or await stream.wait(late_s):
             return await stream.read(timeout_s)
-        renewal_task = asyncio.create_task(self._renew_elsewhere(stream, late_s), name="renewal")
+        failover_task = asyncio.create_task(self._fail_over(stream, late_s), name="failover")
         try:
-            if machine.announced is not None:
-                await stream.ping_or_abort(late_s)
             return await stream.read(timeout_s)
         finally:
-            renewal_task.cancel()
+            failover_task.cancel()
+
+    async def _fail_over(self, stream: AnnounceStream, late_s: float) -> None:
+        """Leaves the member whose response on `stream` is late.
+
+        If the next member is silent too, the network is probably down. The stream then gets as long again to
+        recover, because a whole fleet that fails over would overload the members just before its leases expire."""
+        clock = asyncio.get_running_loop().time
+        started_at, limit_s = clock(), self._machine.granted_ttl_ms / 1000 * OUTAGE_TTL_FRACTION - late_s
+        stream.retry_sooner()
+        if limit_s > 0 and (others := self._other_endpoints(stream)):
+            await self._caller.ping(others[0], limit_s)
+            silent_s = clock() - started_at
+            await asyncio.sleep(min(silent_s, limit_s - silent_s))
+        pings = [stream.ping_or_abort(late_s)] if self._machine.announced is not None else []
+        await asyncio.gather(*pings, self._renew_elsewhere(stream, late_s))
+
+    def _other_endpoints(self, stream: AnnounceStream) -> list[Endpoint]:
+        return [endpoint for endpoint in self._caller.order() if endpoint != stream.endpoint]
 
     async def _renew_elsewhere(self, stream: AnnounceStream, late_s: float) -> None:
         """Keeps the lease alive through the other members while a response on `stream` is late.
 
-        A member that is cut off from the leader still answers pings. The stream is canceled if another member renews
+        A member that is cut off from the leader still answers pings. The stream is given up if another member renews
         the lease `late_s` sooner than the stream's member. If the whole cluster is slow, the stream stays, because
         moving it costs a write."""
         machine, choice = self._machine, self._caller.choice
         while machine.state in (State.RENEWING, State.ANNOUNCING):
-            others = [endpoint for endpoint in choice.endpoints if endpoint != stream.endpoint]
+            others = self._other_endpoints(stream)
             working = await renew_at_any(self._caller, machine.lease_id, others, 2 * late_s)
             await asyncio.sleep(late_s)
             # The members behind a single host name cannot be asked separately.
             if machine.state is State.RENEWING and (working or (not others and stream.has_alternatives)):
                 log.info("%s does not renew the lease; moving to another member", stream.endpoint.name)
-                stream.cancel()
+                stream.park()
             if working is not None:
                 choice.answered(working)
 

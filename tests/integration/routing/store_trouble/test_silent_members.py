@@ -50,11 +50,11 @@ def network(endpoint, monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def announced(network):
+async def announced(network, grace_ms=3000):
     """Yields a client, a registration, and the mock that is called after each announcement."""
     async with Client(network.endpoints, shuffle=False, timeout_s=600) as client:
         on_lease = Mock()
-        registration = StreamRegistration(client, Terms(3000, 3000, True, AsyncMock(), on_lease, Mock()))
+        registration = StreamRegistration(client, Terms(3000, grace_ms, True, AsyncMock(), on_lease, Mock()))
         registration.hold(INSTANCE)
         task = asyncio.create_task(registration.run())
         try:
@@ -75,6 +75,15 @@ async def test_an_announcer_moves_to_the_only_working_member_and_back(network):
             network.silent = silent
             await until(lambda: on_lease.called, "the announcement at the working member")
             assert (await client.get(INSTANCE.key)).kvs == before
+
+
+async def test_leaving_a_member_does_not_start_the_grace_period(network):
+    async with announced(network, grace_ms=0) as (client, _, on_lease):
+        before = (await client.get(INSTANCE.key)).kvs
+        on_lease.reset_mock()
+        network.silent = network.endpoints[:1]
+        await until(lambda: on_lease.called, "the announcement at another member")
+        assert (await client.get(INSTANCE.key)).kvs == before
 
 
 async def test_the_lease_is_renewed_while_a_change_waits_at_a_silent_member(network):
