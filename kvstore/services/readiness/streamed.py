@@ -43,6 +43,7 @@ of 40% of the TTL, and leaves a quarter of the TTL for a failover."""
 # All instances of a process are renewed at the same time, so that the store reads and writes once for all of them.
 # The phase is random, which spreads the renewals of different processes.
 RENEWAL_PHASE = random.random()
+TTL_STEP_MS = 500
 
 log = logging.getLogger(__name__)
 AnnounceStream = Stream[AnnounceRequest, AnnounceResponse]
@@ -125,7 +126,7 @@ class StreamRegistration:
             self._send(machine.opened())
             while True:
                 stream.reserve(machine.granted_ttl_ms / 1000)
-                interval_s = machine.granted_ttl_ms / 3000  # a third of the TTL
+                interval_s = renewal_interval_s(self._terms.ttl_ms, machine.granted_ttl_ms)
                 pause_s = renewal_pause_s(interval_s, asyncio.get_running_loop().time())
                 if machine.state is State.REVOKING:
                     await self._revoke()
@@ -190,13 +191,13 @@ class StreamRegistration:
     async def _fail_over(self, stream: AnnounceStream, late_s: float) -> None:
         """Leaves the member whose response on `stream` is late.
 
-        If the next member is silent too, the network is probably down. The stream then gets as long again to
+        If a quorum of the members is silent, the network is probably down. The stream then gets as long again to
         recover, because a whole fleet that fails over would overload the members just before its leases expire."""
         clock = asyncio.get_running_loop().time
         started_at, limit_s = clock(), self._machine.granted_ttl_ms / 1000 * OUTAGE_TTL_FRACTION - late_s
         stream.retry_sooner()
         if limit_s > 0 and (others := self._other_endpoints(stream)):
-            await self._caller.ping(others[0], limit_s)
+            await self._caller.ping(others[: max(1, len(others) // 2)], limit_s)
             silent_s = clock() - started_at
             await asyncio.sleep(min(silent_s, limit_s - silent_s))
         pings = [stream.ping_or_abort(late_s)] if self._machine.announced is not None else []
@@ -335,6 +336,12 @@ async def _ping_if_silent(stream: AnnounceStream, limit_s: float) -> None:
     """Pings the member if no response arrives within `limit_s`, and aborts the connection after another `limit_s`."""
     if not await stream.wait(limit_s):
         await stream.ping_or_abort(limit_s)
+
+
+def renewal_interval_s(wanted_ttl_ms: int, granted_ttl_ms: int) -> float:
+    """Returns about a third of the granted TTL. The store extends each instance's TTL by a slightly different amount,
+    so the extension is rounded down to let the instances of a process still renew together."""
+    return (granted_ttl_ms - (granted_ttl_ms - wanted_ttl_ms) % TTL_STEP_MS) / 3000
 
 
 def renewal_pause_s(interval_s: float, now: float, phase: float = RENEWAL_PHASE) -> float:

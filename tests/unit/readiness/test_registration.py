@@ -13,7 +13,7 @@ from kvstore.client.errors import RequestTimeout
 from kvstore.client.rpc.caller import Caller
 from kvstore.services.readiness import own_address, retry_backoff
 from kvstore.services.readiness.registration import Registration
-from kvstore.services.readiness.streamed import StreamRegistration, renewal_pause_s
+from kvstore.services.readiness.streamed import StreamRegistration, renewal_interval_s, renewal_pause_s
 from kvstore.services.readiness.terms import Terms
 from kvstore.shared.backoff import Backoff
 from kvstore.shared.instance import Instance, at_host, default_id
@@ -125,3 +125,8 @@ async def test_advertised_addresses_are_used_if_the_store_is_reached_over_loopba
         return advertised
 
     assert await own_address.own_host(endpoint, ask) == host
+
+
+def test_similar_extended_ttls_share_an_interval_of_at_most_a_third():
+    assert renewal_interval_s(900, 900) == 0.3
+    assert {renewal_interval_s(2000, granted_ms) for granted_ms in range(7500, 8000)} == {2.5}
