@@ -6,18 +6,23 @@ after SIGUSR1, because a few processes could not decode every host's copy of eve
 
 import asyncio
 import contextlib
+import gc
 import json
 import logging
+import random
 import signal
 import sys
 import time
+from contextvars import ContextVar
 from dataclasses import astuple, dataclass
 
 import uvloop
 
 from kvstore.client import Client, ClientError
 from kvstore.hosts.records import HostStatus
+from kvstore.services.readiness import streamed
 from kvstore.services.readiness.registration import Registration
+from kvstore.services.readiness.streamed import renewal_pause_s
 from kvstore.shared.instance import ROOT, Instance
 from kvstore.up.agent.presence import Presence
 from kvstore.version import VERSION
@@ -31,6 +36,9 @@ HOSTS_PER_SERVICE = 5
 CONCURRENT_STARTS = 4
 """The number of hosts that start concurrently, so that the fleet grows only as fast as the cores allow."""
 REPORT_S = 0.1
+RENEWAL_PHASE = ContextVar("RENEWAL_PHASE")
+"""The phase of a host's renewals. With the product's one phase per process, hundreds of hosts would renew together,
+which costs the members less than a real fleet does."""
 
 
 @dataclass
@@ -65,6 +73,7 @@ async def main(endpoints, certs, numbers, instance_count):
         await is_stored.wait()
 
     async def run_host(number):
+        RENEWAL_PHASE.set(random.Random(number).random())
         name, address = f"{NAME}{number}", f"{CLIENT_ADDRESS}:{10_000 + number}"
         services = [f"{NAME}{number // HOSTS_PER_SERVICE}-{each}" for each in range(instance_count)]
         async with starts:
@@ -93,4 +102,6 @@ async def main(endpoints, certs, numbers, instance_count):
 
 if __name__ == "__main__":
     logging.disable(logging.WARNING)  # Every instance would log every reconnection.
+    streamed.renewal_pause_s = lambda interval_s, now: renewal_pause_s(interval_s, now, RENEWAL_PHASE.get())
+    gc.disable()  # A full collection of hundreds of hosts would stall all of them.
     uvloop.run(main(*json.loads(sys.argv[1])))
