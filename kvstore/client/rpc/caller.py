@@ -462,10 +462,16 @@ class Caller:
         if self._login is not None:
             await self._login.prepare(endpoint, timeout_s - (clock() - started))
 
-    async def ping(self, endpoint: Endpoint, timeout_s: float) -> None:
-        """Returns when the endpoint responds or fails, or after `timeout_s`."""
-        if not self.closed:
-            await self._channel(endpoint).ping(timeout_s)
+    async def ping(self, endpoints: list[Endpoint], timeout_s: float) -> None:
+        """Returns when any of the endpoints responds or fails, or after `timeout_s`."""
+        if self.closed:
+            return
+        pings = [asyncio.create_task(self._channel(endpoint).ping(timeout_s)) for endpoint in endpoints]
+        try:
+            await asyncio.wait(pings, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for ping in pings:
+                ping.cancel()
 
     async def reach(self, limit_s: float) -> None:
         """Waits until an endpoint accepts a connection, and selects it for the next RPC. This is for applications that
