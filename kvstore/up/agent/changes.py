@@ -49,11 +49,11 @@ class Changes:
     @property
     def is_pending(self) -> bool:
         """Whether the keys may differ from what was last read."""
-        return self._changed_revision > self._read_revision or not self._is_watching()
+        return self._changed_revision > self._read_revision or not self.is_watching()
 
     async def watch_after(self, revision: int) -> None:
         """Records that the client has just read the keys at this revision."""
-        if not self._is_watching():
+        if not self.is_watching():
             await self.stop()
             self._endpoint, self._changed_revision = self._client.caller.choice.pinned, 0
             self.changed_at = time.monotonic()
@@ -71,7 +71,8 @@ class Changes:
         if tasks:
             await asyncio.wait(tasks)
 
-    def _is_watching(self) -> bool:
+    def is_watching(self) -> bool:
+        """Returns whether the watches have run without interruption since watch_after() started them."""
         # The client's requests leave a hung member sooner than its watches would.
         if not self._watches or self._endpoint != self._client.caller.choice.pinned:
             return False

@@ -34,10 +34,15 @@ class Idle:
         due_at = time.monotonic() + RECONCILE_S
         while time.monotonic() < due_at:
             await self._pause()
-            if self._records.is_pending or await has_host_changed():
+            is_interrupted = not self._records.is_watching()
+            if not is_interrupted and (self._records.is_pending or await has_host_changed()):
                 return
             try:
                 async with asyncio.timeout(TIMEOUT_S):
+                    if is_interrupted:
+                        # A member ends its watches seconds after a loss of quorum, and a round takes 7 s more to fail.
+                        await self._client.members()
+                        return
                     if not await self._members.is_current(view.members):
                         return
                     if not await self._presence.renew(self._client):

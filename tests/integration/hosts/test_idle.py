@@ -5,6 +5,7 @@ import contextlib
 import time
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -12,7 +13,7 @@ from kvstore.client.rpc import methods
 from kvstore.client.rpc.caller import Caller
 from kvstore.client.rpc.sources import source_of
 from kvstore.hosts import joining, removal, store, users
-from kvstore.hosts.records import CLUSTER_KEY, MEMBER_LISTS, STATUSES, TOKENS, TokenRecord
+from kvstore.hosts.records import CLUSTER_KEY, MEMBER_LISTS, STATUSES, TOKENS, TokenRecord, Unavailable
 from kvstore.services.readiness.checks import store_access
 from kvstore.services.readiness.docker import store_contact
 from kvstore.services.routing.builtin.startup import health
@@ -186,6 +187,18 @@ async def test_an_idle_announcer_notices_a_failure_without_polling(site, web, mo
             else:
                 site.first.member.kill()
             await until(lambda: "the store" in contact.problem)
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+async def test_an_interrupted_watch_is_a_failure_only_without_a_quorum(site, monkeypatch, has_quorum):
+    view = SimpleNamespace(fleet=await site.fleet(), endpoint=site.url)
+    monkeypatch.setattr(changes.Changes, "_read", AsyncMock())  # Every watch ends immediately.
+    monkeypatch.setattr(changes, "TICK_S", TICK_S)
+    monkeypatch.setattr(idle, "TIMEOUT_S", 20 if has_quorum else TICK_S)
+    if not has_quorum:
+        monkeypatch.setattr(site.admin, "members", asyncio.Event().wait)
+    with contextlib.nullcontext() if has_quorum else pytest.raises(Unavailable):
+        await idle.Idle(site.admin, site.first.id, presence.Presence()).wait(view, AsyncMock())
 
 
 async def test_an_idle_host_stays_present_and_a_dead_one_does_not(site, web, monkeypatch):
