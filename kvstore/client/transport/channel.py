@@ -103,7 +103,7 @@ class Channel:
     async def ping(self, timeout_s: float) -> None:
         """Returns when the server responds, the connection fails, or `timeout_s` has passed."""
         if self._connection is not None and self.is_connected:
-            await self._connection.liveness.proven(timeout_s)
+            await self._connection.responds_within(timeout_s)
         else:
             with contextlib.suppress(Unreachable, ClientClosed):
                 await self.connect(timeout_s)

@@ -240,6 +240,18 @@ class Connection(asyncio.Protocol):
         self._http2.ping(_PING)
         self._flush()
 
+    async def responds_within(self, timeout_s: float) -> bool:
+        """Returns whether the server sends anything, or the connection closes, within `timeout_s`.
+
+        This check sends no PING, because a gRPC server closes a connection after a few early pings. During an election,
+        that would start the grace period of every instance on the connection."""
+
+        def probe() -> None:
+            self._http2.request_acknowledgment()
+            self._flush()
+
+        return await self.liveness.proven(timeout_s, probe)
+
     # Closing
 
     def retire(self) -> None:

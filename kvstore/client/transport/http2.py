@@ -264,6 +264,10 @@ class Http2:
     def ping(self, payload: bytes) -> None:
         self.output.append(frame(h2.PING, 0, 0, payload))
 
+    def request_acknowledgment(self) -> None:
+        """Queues an empty SETTINGS frame, which the server must acknowledge."""
+        self.output.append(frame(h2.SETTINGS, 0, 0))
+
     def lost(self, text: str) -> None:
         """Fails all calls, because the connection was lost."""
         self.is_draining = True

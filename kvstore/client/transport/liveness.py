@@ -19,6 +19,7 @@ import asyncio
 import contextlib
 import socket
 import sys
+from collections.abc import Callable
 from typing import Protocol
 
 ACKNOWLEDGED_WITHIN_S = 0.5
@@ -111,11 +112,12 @@ class Liveness:
         if self._probe_timer is None:
             self._probe_timer = self._loop.call_later(PROBED_WITHIN_S, self._check_probed)
 
-    async def proven(self, timeout_s: float) -> bool:
-        """Pings the server, and waits until it sends anything or the connection closes. Returns False on timeout."""
+    async def proven(self, timeout_s: float, probe: Callable[[], None] | None = None) -> bool:
+        """Pings the server or calls `probe`, and waits until the server sends anything or the connection closes.
+        Returns False on timeout."""
         if self._response is None:
             self._response = self._loop.create_future()
-            self._connection.ping()
+            (probe or self._connection.ping)()
         done, _ = await asyncio.wait((self._response,), timeout=max(timeout_s, 0))
         return bool(done)
 

@@ -125,7 +125,7 @@ class Stream(Generic[Request, Response]):
 
     async def ping_or_abort(self, timeout_s: float) -> None:
         """Pings the server. If nothing arrives within `timeout_s`, aborts the connection and all of its RPCs."""
-        if not await self._connection.liveness.proven(timeout_s):
+        if not await self._connection.responds_within(timeout_s):
             self._connection.abort(
                 f"{self.endpoint.name} is unresponsive: no response to a ping within {timeout_s:.3g} s"
             )

@@ -87,6 +87,14 @@ async def test_leaving_a_member_does_not_start_the_grace_period(network):
         assert (await client.get(INSTANCE.key)).kvs == before
 
 
+async def test_repeated_checks_of_a_member_do_not_close_the_connection(network):
+    async with announced(network) as (_, registration, _):
+        stream = registration._stream
+        for _ in range(10):
+            await stream.ping_or_abort(5)
+            assert stream._connection.takes_calls
+
+
 async def test_the_lease_is_renewed_while_a_change_waits_at_a_silent_member(network):
     async with announced(network) as (client, registration, _):
         network.silent, network.delivered = network.endpoints[:2], []
