@@ -25,7 +25,10 @@ class Fleet:
     """`count` hosts, including the member hosts, that run the kvstore in the directory `build`. `stack` stops them."""
 
     def __init__(self, count, directory, build, stack):
-        self.hosts = [RealHost(number, directory, is_member=number < MEMBER_COUNT) for number in range(count)]
+        # Members would have their own cores, so plain hosts get only the CPU time that is left. Without plain hosts,
+        # that priority would let a starting member starve the load generator for longer than a TTL.
+        nicenesses = [-10 if count > MEMBER_COUNT else 0] * MEMBER_COUNT + [19] * (count - MEMBER_COUNT)
+        self.hosts = [RealHost(number, directory, niceness=each) for number, each in enumerate(nicenesses)]
         self.members, self.plain = self.hosts[:MEMBER_COUNT], self.hosts[MEMBER_COUNT:]
         pin_neighbors(self.members, self.plain)
         self.environment = clean_environment() | {"PYTHONPATH": str(build)}

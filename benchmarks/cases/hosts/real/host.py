@@ -21,11 +21,10 @@ POLL_S = 0.25
 class RealHost(Host):
     """A host with a proxy and without a container engine. Its log is NAME.log in `parent`."""
 
-    def __init__(self, number, parent, *, is_member):
+    def __init__(self, number, parent, *, niceness):
         super().__init__(f"host{number}", address(number + 2))
         self.path = parent / self.name
-        # Members would have their own cores, so plain hosts get only the CPU time that is left.
-        self._niceness = "-10" if is_member else "19"
+        self._niceness = str(niceness)
         flags = [f"--dir={self.path}", f"--name={self.name}", "--engine=none", "--listen=:80"]
         command = [*self.enter, "nice", "-n", self._niceness, *KVCTL, "up", *flags]
         self.process = Process(self.name, "", command, parent / f"{self.name}.log")

@@ -157,7 +157,9 @@ def parse_options():
     add("--seconds", type=float, default=14, help="seconds per event, which should exceed the instances' TTL")
     add("--outage", type=float, default=0.8, help="seconds for which the event `outage` drops all packets")
     add("--pause", type=float, default=1, help="seconds between two changes that all hosts receive")
-    add("--timeout", type=float, default=240, help="seconds for the start, and for the recovery from an event")
+    add(
+        "--timeout", type=float, default=240, help="seconds for the start, and for the recovery from an event"
+    )
     add("--keep", action="store_true", help="keep the member hosts' directories and all logs")
     options = parser.parse_args()
     if min(options.instances, options.seconds) <= 0 or not 0 < options.processes <= options.hosts:

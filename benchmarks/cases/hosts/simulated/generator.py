@@ -19,11 +19,12 @@ class LoadGenerator:
         endpoints = [host.address for host in fleet.members]
         certs = str(fleet.members[0].path / "identity/admin")
         environment = fleet.environment | {"PYTHONPATH": f"{fleet.environment['PYTHONPATH']}:{SOURCE}"}
+        settings = {"env": environment, "start_new_session": True}  # The kernel shares CPU time by session.
         self.processes = []
         for first in range(options.processes):
             name, numbers = f"worker{first}", list(range(first, options.hosts, options.processes))
             command = [sys.executable, "-P", "-m", worker.__name__]
-            process = Process(name, "", command, directory / f"{name}.log", options={"env": environment})
+            process = Process(name, "", command, directory / f"{name}.log", options=settings)
             process.start(json.dumps([endpoints, certs, numbers, options.instances]))
             stack.callback(process.close)
             self.processes.append(process)

@@ -103,5 +103,5 @@ async def main(endpoints, certs, numbers, instance_count):
 if __name__ == "__main__":
     logging.disable(logging.WARNING)  # Every instance would log every reconnection.
     streamed.renewal_pause_s = lambda interval_s, now: renewal_pause_s(interval_s, now, RENEWAL_PHASE.get())
-    gc.disable()  # A full collection of hundreds of hosts would stall all of them.
+    gc.set_threshold(10_000, 10, 10**9)  # A full collection of hundreds of hosts would stall all of them.
     uvloop.run(main(*json.loads(sys.argv[1])))
