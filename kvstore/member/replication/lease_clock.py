@@ -9,7 +9,7 @@ stall    The leader makes no progress: its process does not run, it hears from n
 delay    The cluster works, but some member is slow to serve a renewal, or a grant, login or announcement that must
          precede a renewal. The member reports the delay to the leader, whose clock then stops for about as long.
          Clients can cause delays, so these stops are limited by a budget. The end of a stall and a slow election count
-         as delays too, because clients need time to reconnect, and so does a large fleet's move to other members.
+         as delays too, because clients need time to reconnect.
 
 A slow follower that serves no such request delays no renewal, and reports nothing.
 
@@ -43,8 +43,6 @@ BUDGET_PER_S: Final = 0.5
 """Delays may stop the clock for BUDGET_S plus the fraction BUDGET_PER_S of the elapsed time. Continuous delays thus
 stop it for two minutes, after which it runs at half speed. Two minutes are enough for a member to verify the passwords
 of a full queue of logins at the default bcrypt cost."""
-FAILOVER_S: Final = 10.0
-"""The seconds after an election during which reconnections count as its consequence."""
 LOGGED_FROM_S: Final = 2.0
 """Stops that are shorter than this many seconds are not logged."""
 
@@ -82,9 +80,6 @@ class LeaseClock:
         """The start time of each request that begin_wait() has registered, oldest first."""
         self._last_wait_id = 0
         self._had_leader_at = -math.inf
-        self._term = 0
-        self._term_began_at = -math.inf
-        self._has_reconnection = False  # note_reconnection() was called since the last tick
         self._applied_index = 0
         self._applied_at = now()
         """When the member last applied an entry, or had none to apply."""
@@ -106,11 +101,6 @@ class LeaseClock:
             lag_s, self._unreported_lag_s = self._unreported_lag_s, 0.0
             if self._now() < self._slow_until:
                 self.report_delay(lag_s)
-
-    def note_reconnection(self) -> None:
-        """Records that an instance of a large fleet has moved to this member. After an election, many others are
-        probably still waiting for their TLS handshakes, where the member cannot see them."""
-        self._has_reconnection = True
 
     def begin_wait(self) -> int:
         """Registers a request on which a renewal depends, and returns the argument for end_wait(). The request counts
@@ -153,7 +143,6 @@ class LeaseClock:
         self._total_stopped_s += max(0.0, now - self._runs_until)
         self._ticked_at = now
         self._handle_lag(late_s)
-        self._handle_reconnections(now)
         if not driver.unapplied or driver.machine.applied_index != self._applied_index:
             self._applied_index, self._applied_at = driver.machine.applied_index, now
         if self._wait_starts:
@@ -182,13 +171,6 @@ class LeaseClock:
         elif lag_s > self._tolerated_s:
             self._unreported_lag_s = lag_s
             self._slow_until = max(self._slow_until, self._now() + min(lag_s, RECOVERY_S))
-
-    def _handle_reconnections(self, now: float) -> None:
-        if self._driver.term != self._term:
-            self._term, self._term_began_at = self._driver.term, now
-        if self._has_reconnection and now < self._term_began_at + FAILOVER_S:
-            self.report_delay(RECOVERY_S)
-        self._has_reconnection = False
 
     def _without_quorum_s(self, now: float) -> float:
         """Returns the seconds since this member last heard from a quorum, or 0 if it never has."""

@@ -227,8 +227,6 @@ class AnnounceStream:
                 self._fail(outcome)
                 return
             self._service.load.ended(began, context.now())
-            if is_reconnecting and context.machine.lessor.instance_count > SMALL_INSTANCE_COUNT:
-                self._lease_manager.clock.note_reconnection()
             self._announced(outcome)
 
         keys = () if is_reconnecting else (request.key,)
