@@ -134,6 +134,11 @@ class Liveness:
         elif unacknowledged:
             self.sent()
 
+    @property
+    def has_unacknowledged_data(self) -> bool:
+        """Whether the server's host has yet to acknowledge data. The result is False if the system does not tell."""
+        return _retransmission_state(self._connection.socket)[1]
+
     def retry_sooner(self) -> None:
         """Calls push() periodically for as long as TCP is retrying."""
         if self._push_timer is None:

@@ -118,6 +118,11 @@ class Stream(Generic[Request, Response]):
         finally:
             self._may_wake = False
 
+    @property
+    def has_unacknowledged_data(self) -> bool:
+        """Whether the network or the server's host may be down. The host of a hung server acknowledges all data."""
+        return self._ending is None and self._connection.liveness.has_unacknowledged_data
+
     def retry_sooner(self) -> None:
         """Makes a request that could not leave this host do so as soon as the network returns."""
         if self._ending is None:

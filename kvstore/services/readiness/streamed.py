@@ -191,12 +191,13 @@ class StreamRegistration:
     async def _fail_over(self, stream: AnnounceStream, late_s: float) -> None:
         """Leaves the member whose response on `stream` is late.
 
-        If a quorum of the members is silent, the network is probably down. The stream then gets as long again to
-        recover, because a whole fleet that fails over would overload the members just before its leases expire."""
+        If the request is unacknowledged and a quorum of the members is silent, the network is probably down. The stream
+        then gets as long again to recover, because a whole fleet that fails over would overload the members just before
+        its leases expire."""
         clock = asyncio.get_running_loop().time
         started_at, limit_s = clock(), self._machine.granted_ttl_ms / 1000 * OUTAGE_TTL_FRACTION - late_s
         stream.retry_sooner()
-        if limit_s > 0 and (others := self._other_endpoints(stream)):
+        if limit_s > 0 and stream.has_unacknowledged_data and (others := self._other_endpoints(stream)):
             await self._caller.ping(others[: max(1, len(others) // 2)], limit_s)
             silent_s = clock() - started_at
             await asyncio.sleep(min(silent_s, limit_s - silent_s))

@@ -95,6 +95,15 @@ async def test_repeated_checks_of_a_member_do_not_close_the_connection(network):
             assert stream._connection.takes_calls
 
 
+async def test_a_hung_member_is_not_taken_for_a_network_outage(network):
+    async with announced(network) as (client, _, on_lease):
+        client.caller.ping = AsyncMock()
+        on_lease.reset_mock()
+        network.silent = network.endpoints[:1]
+        await until(lambda: on_lease.called, "the announcement at another member")
+        assert not client.caller.ping.called
+
+
 async def test_the_lease_is_renewed_while_a_change_waits_at_a_silent_member(network):
     async with announced(network) as (client, registration, _):
         network.silent, network.delivered = network.endpoints[:2], []
