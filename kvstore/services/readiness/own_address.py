@@ -6,9 +6,11 @@ store is reached over loopback, the source address for the members' advertised U
 
 from __future__ import annotations
 
+import contextlib
 import socket
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
+from typing import Any
 from urllib.parse import urlsplit
 
 from kvstore.client.threads.event_loop import in_thread, look_up
@@ -17,12 +19,27 @@ from kvstore.shared.instance import LOOPBACK, is_loopback
 _ANY_PORT = 9
 
 
+def _host_of(endpoint: str) -> str:
+    return urlsplit(endpoint if "://" in endpoint else f"//{endpoint}").hostname or ""
+
+
+def _literal_family(endpoint: str) -> socket.AddressFamily | None:
+    """Returns the address family of an endpoint whose host is an IP address, or None if it needs a lookup."""
+    for family in (socket.AF_INET, socket.AF_INET6):
+        with contextlib.suppress(OSError, ValueError):
+            socket.inet_pton(family, _host_of(endpoint))
+            return family
+    return None
+
+
 def local_host(endpoint: str) -> str:
     """Returns this host's source address for the endpoint, formatted for HOST:PORT, or LOOPBACK if there is no route.
     No packet is sent: connect() on a UDP socket only looks up the route."""
     try:
-        host = urlsplit(endpoint if "://" in endpoint else f"//{endpoint}").hostname or ""
-        family, _, _, _, destination = socket.getaddrinfo(host, _ANY_PORT, type=socket.SOCK_DGRAM)[0]
+        host, family = _host_of(endpoint), _literal_family(endpoint)
+        destination: tuple[Any, ...] = (host, _ANY_PORT)
+        if family is None:
+            family, _, _, _, destination = socket.getaddrinfo(host, _ANY_PORT, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, socket.SOCK_DGRAM) as udp:
             udp.connect(destination)
             source = str(udp.getsockname()[0])
@@ -48,10 +65,16 @@ async def resolve(host: str) -> list[str]:
 
 async def store_addresses(urls: Iterable[str]) -> tuple[str, ...]:
     """Returns the IP addresses of endpoints or URLs. Unix sockets have none."""
-    hosts = {
-        urlsplit(url if "://" in url else f"//{url}").hostname for url in urls if not url.startswith("unix")
-    }
+    hosts = {_host_of(url) for url in urls if not url.startswith("unix")}
     return tuple([ip for host in hosts if host for ip in await resolve(host)])
+
+
+async def _find_local_host(endpoint: str) -> str:
+    # All instances of a process ask at once during a failover, and starting a thread blocks a busy host's event loop
+    # for milliseconds.
+    if _literal_family(endpoint) is not None:
+        return local_host(endpoint)
+    return await in_thread(partial(local_host, endpoint))
 
 
 async def own_host(endpoint: str, advertised: Callable[[], Awaitable[Iterable[str]]]) -> str:
@@ -60,10 +83,10 @@ async def own_host(endpoint: str, advertised: Callable[[], Awaitable[Iterable[st
     `endpoint` is a reachable endpoint, and `advertised` queries it for the members' URLs. The result is a loopback
     address if the members advertise only loopback addresses, in which case everything runs on this host.
     """
-    host = await in_thread(partial(local_host, endpoint))
+    host = await _find_local_host(endpoint)
     if is_loopback(host):
         for url in await advertised():
-            other = await in_thread(partial(local_host, url))
+            other = await _find_local_host(url)
             if not is_loopback(other):
                 return other
     return host
