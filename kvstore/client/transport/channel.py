@@ -100,6 +100,12 @@ class Channel:
         dialing.result()
         raise self._unreachable(self._failure or _LOST)
 
+    def connect_in_background(self) -> None:
+        """Starts to dial unless there is a connection. A failure starts no backoff, which could delay a request."""
+        if not self.is_connected and self._dialing is None:
+            dialing = self._dial(backs_off=False)
+            self._dialing = asyncio.create_task(dialing, name=f"dial {self._endpoint.name}")
+
     async def ping(self, timeout_s: float) -> None:
         """Returns when the server responds, the connection fails, or `timeout_s` has passed."""
         if self._connection is not None and self.is_connected:
@@ -108,7 +114,7 @@ class Channel:
             with contextlib.suppress(Unreachable, ClientClosed):
                 await self.connect(timeout_s)
 
-    async def _dial(self) -> None:
+    async def _dial(self, *, backs_off: bool = True) -> None:
         limit_s = self._settings.dial_timeout_s
         try:
             async with asyncio.timeout(limit_s):
@@ -117,9 +123,9 @@ class Channel:
                     self._endpoint, context, self._new_connection, last=self._failed_address
                 )
         except TimeoutError:
-            self._failed(self._timeout_failure(limit_s))
+            self._failed(self._timeout_failure(limit_s), backs_off)
         except DialFailed as error:
-            self._failed(error)
+            self._failed(error, backs_off)
         else:
             self._connection, self._context = connection, context
             self._connections.add(connection)
@@ -137,9 +143,10 @@ class Channel:
             self._on_connection_changed,
         )
 
-    def _failed(self, failure: DialFailed) -> None:
+    def _failed(self, failure: DialFailed, backs_off: bool) -> None:
         self._failure = failure
-        self._backoff_until = asyncio.get_running_loop().time() + self._backoff.next_s()
+        if backs_off:
+            self._backoff_until = asyncio.get_running_loop().time() + self._backoff.next_s()
 
     def change_address(self) -> None:
         """Called after a failure that may be specific to the connected member. If the endpoint's host name has several

@@ -40,10 +40,14 @@ standby has to poll, because after the other announcer crashes, the store sends 
 OUTAGE_TTL_FRACTION = 0.42
 """The fraction of the TTL for which an announcer waits for a response while the network seems down. It covers an outage
 of 40% of the TTL, and leaves a quarter of the TTL for a failover."""
+RECONNECT_INTERVAL_TTLS = 4
+"""The interval, in TTLs, at which an announcer reconnects to the members that it is not using. Without those
+connections, a whole fleet would need TLS handshakes during a failover, which take longer than its leases last."""
 # All instances of a process are renewed at the same time, so that the store reads and writes once for all of them.
 # The phase is random, which spreads the renewals of different processes.
 RENEWAL_PHASE = random.random()
 TTL_STEP_MS = 500
+"""An extension of the TTL lengthens the renewal interval only in whole multiples of this many milliseconds."""
 
 log = logging.getLogger(__name__)
 AnnounceStream = Stream[AnnounceRequest, AnnounceResponse]
@@ -248,6 +252,7 @@ class StreamRegistration:
                 self._terms.on_lease(machine.lease_id, instance)
             case State.RENEWING, AnnounceResponse.RENEWED:
                 self._has_renewed = True
+                self._caller.restore_connections(RECONNECT_INTERVAL_TTLS * machine.granted_ttl_ms / 1000)
             case State.RENEWING, AnnounceResponse.LOST:
                 self._has_lease = False
                 log.warning("the lease is lost; announcing again")
