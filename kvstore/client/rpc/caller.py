@@ -468,14 +468,14 @@ class Caller:
         """Dials the disconnected endpoints in the background, about `interval_s` after a call has noticed them. The
         delay is random, so that a restarted member is not dialed by all clients at the same time."""
         now = asyncio.get_running_loop().time()
-        if self.closed or all(self._channel(endpoint).is_connected for endpoint in self.choice.endpoints):
+        if self.closed or all(self._channel(endpoint).has_connection for endpoint in self.choice.endpoints):
             self._disconnected_since = None
         elif self._disconnected_since is None:
             self._disconnected_since = now
         elif now >= self._disconnected_since + interval_s * self._restore_jitter:
             self._disconnected_since = None
             for endpoint in self.choice.endpoints:
-                self._channel(endpoint).connect_in_background()
+                self._channel(endpoint).open_spare()
 
     async def ping(self, endpoints: list[Endpoint], timeout_s: float) -> None:
         """Returns when any of the endpoints responds or fails, or after `timeout_s`."""

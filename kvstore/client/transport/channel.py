@@ -6,6 +6,9 @@
 The backoff is 50 ms at first and doubles up to 1 s. A connection that the server is about to close (GOAWAY) is kept for
 its calls in progress, and new calls use a new connection. A request is written only to a connection whose server has
 sent its settings. If there is no such connection, the request was certainly not sent.
+
+A *spare* connection is opened in advance. It shortens the next dial to one round trip, but does not count as connected
+before then, because its server may have hung or a firewall may have forgotten it.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ from kvstore.shared.backoff import Backoff
 
 BACKOFF_FIRST_S = 0.05
 BACKOFF_LONGEST_S = 1.0
+SPARE_CHECK_S = 0.1
+"""The seconds after which a spare connection is replaced if the server's host has not acknowledged its check."""
 CLOSED = "the client was closed"
 _LOST = DialFailed("the connection was lost")
 
@@ -65,6 +70,7 @@ class Channel:
         self._keepalive_s = settings.keepalive_s
         self._connection: Connection | None = None
         self._connections: set[Connection] = set()  # the current connection and those that are draining
+        self._is_spare = False  # the current connection or dial is one that no call has asked for
         self._dialing: asyncio.Task[None] | None = None
         self._failure: DialFailed | None = None
         self._failed_address: Address | None = None  # the next dial tries it last
@@ -75,6 +81,11 @@ class Channel:
 
     @property
     def is_connected(self) -> bool:
+        return not self._is_spare and self._connection is not None and self._connection.takes_calls
+
+    @property
+    def has_connection(self) -> bool:
+        """Whether the channel is connected or has a spare connection."""
         return self._connection is not None and self._connection.takes_calls
 
     async def connect(self, timeout_s: float, *, again: bool = False) -> None:
@@ -85,10 +96,13 @@ class Channel:
         if self._closed:
             raise ClientClosed("the client is closed")
         loop = asyncio.get_running_loop()
+        if not self.has_connection:
+            self._is_spare = False  # A connection that is established from now on needs no check.
         if self._dialing is None:
             if self._failure is not None and not again and loop.time() < self._backoff_until:
                 raise self._unreachable(self._failure)
-            self._dialing = loop.create_task(self._dial(), name=f"dial {self._endpoint.name}")
+            spare = self._connection if self._is_spare else None
+            self._dialing = loop.create_task(self._dial(spare), name=f"dial {self._endpoint.name}")
         dialing, limit_s = self._dialing, min(timeout_s, self._settings.dial_timeout_s)
         await asyncio.wait((dialing,), timeout=max(limit_s, 0.0))
         if self._closed:
@@ -100,32 +114,39 @@ class Channel:
         dialing.result()
         raise self._unreachable(self._failure or _LOST)
 
-    def connect_in_background(self) -> None:
+    def open_spare(self) -> None:
         """Starts to dial unless there is a connection. A failure starts no backoff, which could delay a request."""
-        if not self.is_connected and self._dialing is None:
-            dialing = self._dial(backs_off=False)
-            self._dialing = asyncio.create_task(dialing, name=f"dial {self._endpoint.name}")
+        if not self.has_connection and self._dialing is None:
+            self._is_spare = True
+            self._dialing = asyncio.create_task(self._dial(), name=f"dial {self._endpoint.name}")
 
     async def ping(self, timeout_s: float) -> None:
-        """Returns when the server responds, the connection fails, or `timeout_s` has passed."""
-        if self._connection is not None and self.is_connected:
-            await self._connection.responds_within(timeout_s)
+        """Returns when the server responds, the connection fails, or `timeout_s` has passed. If the server's host has
+        acknowledged nothing by then, later calls use a new connection, because a firewall may be dropping this one."""
+        if (connection := self._connection) is not None and self.is_connected:
+            if (
+                not await connection.responds_within(timeout_s)
+                and connection.liveness.has_unacknowledged_data
+            ):
+                connection.retire()
         else:
             with contextlib.suppress(Unreachable, ClientClosed):
                 await self.connect(timeout_s)
 
-    async def _dial(self, *, backs_off: bool = True) -> None:
+    async def _dial(self, spare: Connection | None = None) -> None:
         limit_s = self._settings.dial_timeout_s
         try:
             async with asyncio.timeout(limit_s):
+                if spare is not None and await self._check_spare(spare):
+                    return
                 context = None if self._tls is None else self._tls.current()
                 connection = await dial(
                     self._endpoint, context, self._new_connection, last=self._failed_address
                 )
         except TimeoutError:
-            self._failed(self._timeout_failure(limit_s), backs_off)
+            self._failed(self._timeout_failure(limit_s))
         except DialFailed as error:
-            self._failed(error, backs_off)
+            self._failed(error)
         else:
             self._connection, self._context = connection, context
             self._connections.add(connection)
@@ -133,6 +154,19 @@ class Channel:
             self._backoff.reset()
         finally:
             self._dialing = None
+
+    async def _check_spare(self, spare: Connection) -> bool:
+        """Puts the spare connection into use and returns True if its server responds. Otherwise, closes it."""
+        has_responded = False
+        try:
+            while spare.takes_calls and not (has_responded := await spare.responds_within(SPARE_CHECK_S)):
+                if spare.liveness.has_unacknowledged_data:
+                    break
+        finally:
+            self._is_spare = False
+            if not has_responded:
+                spare.abort("the spare connection does not work")
+        return spare.takes_calls
 
     def _new_connection(self) -> Connection:
         settings = self._settings
@@ -143,9 +177,9 @@ class Channel:
             self._on_connection_changed,
         )
 
-    def _failed(self, failure: DialFailed, backs_off: bool) -> None:
+    def _failed(self, failure: DialFailed) -> None:
         self._failure = failure
-        if backs_off:
+        if not self._is_spare:
             self._backoff_until = asyncio.get_running_loop().time() + self._backoff.next_s()
 
     def change_address(self) -> None:
