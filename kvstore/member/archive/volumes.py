@@ -1,41 +1,86 @@
-"""Keeps an archive off the disk that lies under the mount point of a missing volume."""
+"""Keeps an archive off the disk that lies under the mount point of a missing volume.
+
+No function accesses a mounted file system that does not lead to the archive, because its server may hang.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
+import re
 import time
 from pathlib import Path
 
 _POLL_S = 1.0
+_LINKS_MAX = 40  # Linux follows no more symbolic links in one path.
+_MOUNTS = "/proc/self/mounts"
+_NEEDS_VOLUME = "_KVSTORE_NEW_ARCHIVE_NEEDS_VOLUME"
+"""The variable with which kvstore-up.service forbids its member to create an archive on the root file system. That
+member runs as root, and gets the URL from its cluster even if the volume was never set up on its host."""
 
 
 def require_mounted(path: str, table: str = "/etc/fstab") -> None:
-    """Raises OSError if the path is on a volume that is listed in the table, but is not mounted."""
-    try:
-        lines = Path(table).read_text(errors="replace").splitlines()
-    except OSError:
-        return
-    real_path = Path(os.path.realpath(path))
-    for line in lines:
-        fields = line.split()
-        # ismount() cannot recognize a bind mount within one file system.
-        if len(fields) < 4 or fields[0].startswith("#") or {"bind", "rbind"} & set(fields[3].split(",")):
-            continue
-        mount_point = fields[1].replace("\\040", " ")
-        if real_path.is_relative_to(mount_point) and not os.path.ismount(mount_point):
-            raise OSError(errno.ENODEV, f"the volume {mount_point} of {table} is not mounted", path)
+    """Raises OSError if the path is on a volume that is listed in the table, but is not mounted. Only volumes below
+    the one that now holds the path count."""
+    ancestors, mounted = _ancestors(path), _read_table(_MOUNTS)
+    unrelated = mounted.keys() - {*ancestors, *Path(path).parents}
+    listed = {_resolve(point, unrelated): options for point, options in _read_table(table).items()}
+    for directory in ancestors:
+        if os.path.ismount(directory):
+            return
+        if directory in listed:
+            # ismount() cannot recognize a bind mount within one file system. Other entries of the kernel's table prove
+            # nothing, because systemd's sandbox binds directories onto themselves.
+            if listed[directory] & {"bind", "rbind"} and directory in mounted:
+                return
+            raise OSError(errno.ENODEV, f"the volume {directory} of {table} is not mounted", path)
 
 
 def wait_until_mounted(path: str) -> None:
+    """Blocks until a member may create the root directory of an archive at this path."""
     while True:
-        try:
-            return require_mounted(path)
-        except OSError:
-            time.sleep(_POLL_S)
+        with contextlib.suppress(OSError):
+            require_mounted(path)
+            is_on_volume = _read_table(_MOUNTS).keys() & _ancestors(path)[:-1]
+            if is_on_volume or os.path.isdir(path) or not os.environ.get(_NEEDS_VOLUME):
+                return
+        time.sleep(_POLL_S)
 
 
 def create_root(path: str) -> None:
     """Creates the root directory of an archive, unless it exists. Raises OSError."""
     require_mounted(path)
     os.makedirs(path, mode=0o700, exist_ok=True)
+
+
+def _ancestors(path: str) -> list[Path]:
+    """Returns the path without symbolic links, followed by its parents up to /."""
+    real_path = Path(os.path.realpath(path))
+    return [real_path, *real_path.parents]
+
+
+def _read_table(table: str) -> dict[Path, set[str]]:
+    """Returns the options of each mount point in a file with the format of fstab, or {} if it cannot be read."""
+    options = {}
+    with contextlib.suppress(OSError):
+        for fields in map(bytes.split, Path(table).read_bytes().splitlines()):
+            if len(fields) >= 4 and not fields[0].startswith(b"#") and fields[1].startswith(b"/"):
+                point = re.sub(rb"\\([0-3][0-7]{2})", lambda octal: bytes([int(octal[1], 8)]), fields[1])
+                options[Path(os.fsdecode(point))] = set(os.fsdecode(fields[3]).split(","))
+    return options
+
+
+def _resolve(path: Path, avoided: set[Path]) -> Path | None:
+    """Returns the path without symbolic links, or None if it loops or leads through an avoided directory."""
+    resolved, names, links = Path("/"), list(path.parts), 0
+    while names:
+        step = Path(os.path.normpath(resolved / names.pop(0)))
+        if step in avoided or links > _LINKS_MAX:
+            return None
+        try:
+            names[:0] = step.readlink().parts
+            links += 1
+        except OSError:
+            resolved = step
+    return resolved

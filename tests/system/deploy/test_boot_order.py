@@ -24,7 +24,6 @@ MANUAL = [
 ]
 INSTALLED_AS = {
     "announce": ["api.service"],
-    "archive-storage": ["kvstore-up.service.d/archive.conf", "kvstore.service.d/archive.conf"],
     "deploy": ["web@.service"],
 }
 CLIENTS = "kvstore-announce@shop.service kvstore-route@shop.service kvstore-services.service"
@@ -40,7 +39,6 @@ FILES = {
     "etc/kvstore/route/shop.env": "ROUTE=builtin --service shop --listen 10.0.0.1:8081",
     "etc/kvstore/services/listed.yaml": "service: listed\naddress: 10.0.1.1:8000",
     "etc/systemd/system/shop.service": "[Service]\nExecStart=api-server 8000",
-    "etc/systemd/system/kvstore-up.service.d/log.conf": "[Service]\nReadWritePaths=-/log/kv",
     "etc/systemd/system/docker.service": "[Service]\nType=oneshot\nExecStart=sleep 900",
     "etc/systemd/system/occupant@.service": "[Service]\nExecStart=api-server %i",
 }
@@ -116,17 +114,26 @@ def test_no_unit_is_left_out():
     assert shipped == others.union(CLIENTS.replace("@shop", "@").split())
 
 
-def test_archive_setting_warns_until_the_unit_can_write(machine):
+def test_archive_setting_warns_only_if_the_unit_cannot_write(machine):
     machine.add_address("10.0.0.1")
     machine.add_address("10.0.1.1")
     machine.check_output(f"{MOUNT_BACKUP}; {MOUNT_LOG}; systemctl enable --now kvstore-up")
     machine.wait("kvctl status")
-    enable = "kvctl host settings --archive file:///backup/kv 2>&1"
-    assert "ReadWritePaths=-/backup/kv" in machine.check_output(enable)
     machine.install_from_manual()
-    machine.check_output("systemctl restart kvstore-up")
+    enable = "kvctl host settings --archive file://{} 2>&1"
+    assert "cannot write" in machine.check_output(enable.format("/usr/kv"))
+    machine.wait_problem("/usr/kv")
+    assert "cannot write" not in machine.check_output(enable.format("/backup/kv"))
     machine.wait("ls /backup/kv/*/*.base && kvctl status")
-    assert "ReadWritePaths" not in machine.check_output(enable)
+
+
+def test_archive_follows_a_replaced_volume(machine):
+    machine.check_output("systemctl restart kvstore-up")
+    machine.wait("kvctl status")
+    machine.check_output("umount -l /backup; mv /volumes/{backup,old}")
+    machine.wait("cp -aT /volumes/{old,backup}")
+    machine.check_output(f"{MOUNT_BACKUP}; touch /swapped; kvctl put volume new")
+    machine.wait("find /backup/kv -type f -newer /swapped | grep . && kvctl status")
 
 
 def test_units_wait_for_a_late_host(machine):
@@ -154,6 +161,8 @@ def test_failed_snapshot_is_a_finding_until_one_succeeds(machine):
 
 def test_sites_are_served_without_the_private_address_and_the_volumes(machine):
     machine.check_output("kvctl put greeting hello")
+    # Without this record, the member tries to create the archive's directory, as a new member does.
+    machine.check_output("rm /var/lib/kvstore-up/member.etcd/member/archive-url")
     machine.reboot()
     machine.wait(SITE)
     supervisor = machine.check_output("systemctl show -P MainPID kvstore-up")

@@ -124,8 +124,8 @@ def _warn_about_directory(files: HostFiles, path: str) -> None:
         member_root = f"/proc/{status.part_of(status.query(str(files.path)), MEMBER)['pid']}/root"
         if os.path.exists(member_root) and not os.access(member_root + os.path.realpath(path), os.W_OK):
             click.echo(
-                f"Warning: nothing is backed up yet, because the member cannot write to {path}. On each member host, "
-                f"add ReadWritePaths=-{path} with `systemctl edit kvstore-up`, and restart the unit.",
+                f"Warning: nothing is backed up yet, because the member cannot write to {path}. The current unit "
+                "kvstore-up can write outside /boot, /etc, /home, /root, /tmp, /usr and /var/tmp.",
                 err=True,
             )
 
