@@ -50,6 +50,7 @@ Examples:
 _AFTER_NEW_SECRETS = """
 The secrets are new. Follow "A secret has leaked" in the security policy:
   - Save {secret}. Older backups need the old secret, which is kept as {secret}.*.
+  - Run this host with --no-proxy until all other hosts have new tokens, or their sites get 503 here.
   - The archive and external account binding are off. Set them again, with new credentials and a new archive URL.
   - The proxies renew the sites' certificates. Replace those that you supply, and have the old ones revoked.
   - Change all passwords, and check `kvctl services routes` and `kvctl log`.
