@@ -17,6 +17,7 @@ import socket
 import struct
 import sys
 import termios
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, cast
 from urllib.parse import urlsplit
 
@@ -33,6 +34,7 @@ from kvstore.member.peers.protocol import (
 from kvstore.pb.internal_pb2 import PeerHello, PeerWelcome
 from kvstore.shared.meters import PeerMeter
 from kvstore.transport.tls.errors import is_tls_error
+from kvstore.transport.tls.source_address import SourceChoice
 
 if TYPE_CHECKING:
     import ssl
@@ -197,6 +199,10 @@ class Security(Protocol):
         """Whether the certificate of a dialed member is verified against its URL. This is False with
         --peer-auto-tls."""
 
+    @property
+    def sources(self) -> SourceChoice:
+        """Chooses the source address, which the dialed member compares with this member's certificate."""
+
     async def context(self) -> ssl.SSLContext: ...
 
     def name_of(self, host: str) -> str:
@@ -209,16 +215,25 @@ class Security(Protocol):
 async def dial(url: str, hello: PeerHello, security: Security | None) -> Dialer:
     """Connects and waits for the welcome. Raises OSError, TimeoutError, PeerProtocolError."""
     host, port, tls = parse_url(url)
-    if tls and security is None:
+    if not tls:
+        return await _dial_from(host, port, hello, None, "")
+    if security is None:
         raise PeerProtocolError(NO_TLS)
+    return await security.sources.dial(host, port, partial(_dial_from, host, port, hello, security))
+
+
+async def _dial_from(
+    host: str, port: int, hello: PeerHello, security: Security | None, source: str
+) -> Dialer:
+    """Makes one attempt from the IP address `source`, or from the kernel's choice if `source` is empty."""
     loop = asyncio.get_running_loop()
     connection: Dialer | None = None
     try:
         async with asyncio.timeout(DIAL_TIMEOUT_S):
             context = name = None
-            if tls and security is not None:
+            if security is not None:
                 context, name = await security.context(), security.name_of(host)
-            sock = await _connect(host, port)
+            sock = await _connect(host, port, source)
             _, connection = await loop.create_connection(
                 lambda: Dialer(hello), sock=sock, ssl=context, server_hostname=name
             )
@@ -236,7 +251,7 @@ async def dial(url: str, hello: PeerHello, security: Security | None) -> Dialer:
     return connection
 
 
-async def _connect(host: str, port: int) -> socket.socket:
+async def _connect(host: str, port: int, source: str) -> socket.socket:
     """Connects to the first of the host's addresses that responds. The name is resolved on every call, because its
     addresses may have changed.
 
@@ -246,12 +261,16 @@ async def _connect(host: str, port: int) -> socket.socket:
     # Host names are passed as bytes here and below, because a str makes uvloop load the IDNA codec.
     encoded_host = host.encode() if host.isascii() else host
     addresses = await loop.getaddrinfo(encoded_host, port, type=socket.SOCK_STREAM)
+    if source:
+        addresses = [each for each in addresses if (each[0] == socket.AF_INET6) == (":" in source)]
     errors: list[OSError] = []
     for family, kind, proto, _, address in addresses:
         sock = socket.socket(family, kind, proto)
         try:
             sock.setblocking(False)
             keep_alive(sock)
+            if source:
+                sock.bind((source, 0))
             async with asyncio.timeout(DIAL_TIMEOUT_S / len(addresses)):
                 await loop.sock_connect(sock, (str(address[0]).encode(), *address[1:]))
             return sock

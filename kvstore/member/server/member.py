@@ -45,6 +45,7 @@ from kvstore.member.server.certificate_service import CertificateService
 from kvstore.member.server.cutover import Cutover
 from kvstore.member.server.fatal import MemberFailed
 from kvstore.member.server.host_service import HostService
+from kvstore.member.server.link_check import LinkCheck
 from kvstore.member.server.monitoring import Monitoring
 from kvstore.member.server.peer_address import PeerAddress
 from kvstore.member.server.process.allocator import tune_allocator
@@ -318,7 +319,8 @@ class MemberServer:
         peer_reloader = open_side(config.peer_tls, path, config.listen_peer_urls)
         self._client_acceptor = TlsAcceptor(client_reloader) if client_reloader is not None else None
         self._peer_acceptor = TlsAcceptor(peer_reloader) if peer_reloader is not None else None
-        self._peer_dialing = Dialing(peer_reloader) if peer_reloader is not None else None
+        own_hosts = [url.host for url in config.initial_advertise_peer_urls]
+        self._peer_dialing = Dialing(peer_reloader, own_hosts) if peer_reloader is not None else None
 
     def _acceptors(self) -> list[TlsAcceptor]:
         return [acceptor for acceptor in (self._client_acceptor, self._peer_acceptor) if acceptor is not None]
@@ -389,6 +391,8 @@ class MemberServer:
             tls_acceptor=self._peer_acceptor,
             tls_dialing=self._peer_dialing,
         )
+        self._link_check = LinkCheck(self._replica.transport)
+        self._replica.member.request_handlers[PeerMessage.HAS_LINK] = self._link_check.serve
         self._certificates = CertificateService(self._replica.member.context, self._acceptors())
         mode, retention = self.config.auto_compaction
         self._auto_compaction = AutoCompaction(mode, retention, now=self._loop.time())
@@ -535,7 +539,11 @@ class MemberServer:
         return ""
 
     def _details(self) -> dict[str, str]:
-        return {"archive_problem": "" if self._archiving is None else self._archiving.problem()}
+        names = {member_id: record.member.name for member_id, record in self.machine.cluster.members.items()}
+        return {
+            "archive_problem": "" if self._archiving is None else self._archiving.problem(),
+            "link_problem": self._link_check.check(self._loop.time(), names),
+        }
 
     def _tick(self, due_at: float) -> None:
         self._schedule_tick(due_at)

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections.abc import Iterable
 
 from kvstore.transport.tls.certificates import issued
 from kvstore.transport.tls.contexts import refusal
 from kvstore.transport.tls.reloader import CertificateReloader
+from kvstore.transport.tls.source_address import SourceChoice
 
 
 class Dialing:
     """Provides the TLS context for dialing peers, and checks their certificates (peers.connection.Security)."""
 
-    def __init__(self, reloader: CertificateReloader) -> None:
+    def __init__(self, reloader: CertificateReloader, advertised_hosts: Iterable[str] = ()) -> None:
         self._reloader = reloader
         self._domain = ""
+        is_source_checked = self.verifies and reloader.settings.checks_address
+        self.sources = SourceChoice(advertised_hosts if is_source_checked else ())
 
     def found_in_dns(self, domain: str) -> None:
         """Records that the members' URLs come from SRV records of `domain`, which can be spoofed. As in etcd, the

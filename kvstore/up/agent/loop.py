@@ -51,7 +51,7 @@ class Agent:
         self._health, self._presence = Health(), Presence()
         self._has_followed = False
         self._inspected_at = 0.0
-        # The supervisor changes its lock file as soon as a part or the archive fails.
+        # The supervisor changes its lock file as soon as a part, the archive or a member's link fails.
         self._stamped_paths = [
             path / name for name in (layout.LOCK, layout.STATE, layout.ENDPOINTS, layout.SETTINGS)
         ]
@@ -122,7 +122,9 @@ class Agent:
         return list(map(stamp, self._stamped_paths))
 
     def _inspect(self, host: Host, supervisor: dict[str, Any]) -> None:
-        self._health.find("backup", findings.backup_problem(part_of(supervisor, MEMBER)))
+        member = part_of(supervisor, MEMBER)
+        self._health.find("backup", findings.backup_problem(member))
+        self._health.find("links", member.get("details", {}).get("link_problem", ""))
         self._health.find("CA", findings.ca_problem(host))
         self._inspected_at = time.monotonic()
 

@@ -16,6 +16,7 @@ from kvstore.client import Client, ClientError
 from kvstore.services.readiness.own_address import is_own_address, local_host
 from kvstore.shared.certs_layout import MEMBER_CERT
 from kvstore.shared.instance import LOOPBACK, is_loopback
+from kvstore.transport.tls.source_address import can_send
 from kvstore.up import layout
 from kvstore.up.files import HostFiles
 from kvstore.up.managed.state import HostState
@@ -36,7 +37,13 @@ def detect(endpoints: Iterable[str]) -> str:
 
 def is_foreign(address: str) -> bool:
     """Returns whether this is an IP address that the host does not have."""
-    return ip_address(address) is not None and not is_own_address(address)
+    return ip_address(address) is not None and not is_own_address(address) and not is_secondary(address)
+
+
+def is_secondary(address: str) -> bool:
+    """Returns whether the host has this IPv4 address in addition to a primary one in the same network. The route to
+    such an address has the primary one as its source, so is_own_address() does not recognize it."""
+    return ":" not in address and can_send(address, address) and not is_own_address(address)
 
 
 def require_own(address: str) -> None:

@@ -19,7 +19,7 @@ from kvstore.shared.certs_layout import CA_KEY
 from kvstore.up import layout
 from kvstore.up.directory import HostDirectory
 from kvstore.up.kinds import ANNOUNCER_USER, PROXY_USER
-from kvstore.up.managed.address import require_free
+from kvstore.up.managed.address import is_secondary, require_free
 
 FIRST_MEMBER = Member("local", ("127.0.0.1",))
 USERS = (ANNOUNCER_USER, PROXY_USER)
@@ -85,10 +85,12 @@ class Certificates(Directory):
         urls = {
             holder: values.get("ETCD_INITIAL_ADVERTISE_PEER_URLS", "") for holder, values in members.items()
         }
-        here = [holder for holder, url in urls.items() if _is_own_url(url)]
+        here = [holder for holder, url in urls.items() if any(map(own_address.is_own_address, _resolve(url)))]
         if not here:  # The host's network may be down, but its data says as which member it ran last.
             last_urls = self._host.files.read(layout.LAST_PEER_URLS).split()
             here = [holder for holder, url in urls.items() if url in last_urls]
+        if not here:  # Secondary addresses come last, because the host may have taken over another member's.
+            here = [holder for holder, url in urls.items() if any(map(is_secondary, _resolve(url)))]
         if not here and not has_data:  # This host has the CA, but its member has been removed.
             return None
         if len(here) != 1:
@@ -119,10 +121,10 @@ class Certificates(Directory):
         return endpoints.split(",")
 
 
-def _is_own_url(url: str) -> bool:
-    """Returns whether the host in a URL resolves to an address of this host."""
+def _resolve(url: str) -> list[str]:
+    """Returns the IP addresses of the host in a URL, or none if the lookup fails."""
     try:
         results = socket.getaddrinfo(urlsplit(url).hostname, None, type=socket.SOCK_DGRAM)
     except OSError:
-        return False
-    return any(own_address.is_own_address(str(address[0])) for *_, address in results)
+        return []
+    return [str(address[0]) for *_, address in results]

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from kvstore import client as aio
 from kvstore.certs.directory import Directory
-from kvstore.certs.names import CertsError, Member, ip_address
+from kvstore.certs.names import CertsError, Member
 from kvstore.shared.instance import ROOT, is_loopback, split_address
 from kvstore.up import docker, status
 from kvstore.up.directory import DEFAULT_PATH, HostDirectory
@@ -35,12 +35,12 @@ def runs_without_engine(directory: Directory) -> bool:
 async def check_move(old_url: str, new: Member, engine: str | None = None) -> None:
     """Raises CertsError or HostsError if moving the first member from loopback to its new address would cause an
     outage. `engine` is the Docker engine's URL, "" for none, or None to look for one."""
-    from kvstore.services.readiness.own_address import is_own_address
+    from kvstore.up.managed.address import is_foreign
 
     address = new.hosts[0]
     if not _is_local(old_url) or is_loopback(address):
         return
-    if ip_address(address) is not None and not is_own_address(address):
+    if is_foreign(address):
         raise CertsError(f"{address} is not an address of this host, so its member could not listen there")
     engine = docker.find_engine("") if engine is None else engine
     if engine and (names := await docker.local_containers(engine, address)):
@@ -74,9 +74,10 @@ async def check_add(client: aio.Client, client_urls: Sequence[str], new: Member)
 def next_steps(directory: Directory, member: Member, *, is_new: bool) -> str:
     """Returns how to start a member whose directory has been created."""
     from kvstore.services.readiness.own_address import is_own_address
+    from kvstore.up.managed.address import is_secondary
 
     member_dir, address = directory.holder("member", member.name).path, member.hosts[0]
-    if not is_new and is_own_address(address):
+    if not is_new and (is_own_address(address) or is_secondary(address)):
         return f"Created {member_dir}. Restart `kvctl up` on this host."
     paths = [f"members/{member.name}", *(f"clients/{user}" for user in USERS), "proxy.secret"]
     sources = " ".join(shlex.quote(f"certs/{path}") for path in paths)
