@@ -20,12 +20,12 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast, overload
 from kvstore import client as aio
 from kvstore.client.arguments import constructed_from
 from kvstore.client.recipes import _job_thread, singleton
-from kvstore.client.recipes.holds import NO_SITE, Attempt
 from kvstore.client.requests import Key
 from kvstore.client.results import Entry, KeyValue, WatchBatch
 from kvstore.client.rpc import _hints
 from kvstore.client.rpc.caller import Caller
 from kvstore.client.rpc.update import Update
+from kvstore.client.threads._attempts import NO_SITE, Attempt
 from kvstore.client.threads._shutdown import Closer
 from kvstore.client.threads.background_loop import call, iterate, run, submit
 from kvstore.client.threads.blocking import (

@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import gc
 import random
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -80,6 +82,54 @@ async def test_a_release_does_not_erase_the_loss_of_another_reader(client, is_no
     await shared.release()
     await shared.acquire()
     assert (await client.txn([shared.held])).succeeded
+
+
+async def test_a_release_does_not_erase_the_loss_of_the_newer_holder(client):
+    shared = client.semaphore("job", 2)
+    await shared.acquire()
+    token = await shared.acquire()
+    (key,) = (kv.key for kv in (await client.get("job/", prefix=True)).kvs if kv.create_revision == token)
+    await client.delete(key)
+    await shared.wait_lost()
+    await shared.release()
+    assert not (await client.txn([shared.held])).succeeded
+
+
+@pytest.mark.parametrize("keeps_error", [False, True])
+async def test_failed_attempts_do_not_accumulate_the_variables_of_their_callers(client, keeps_error):
+    lock, uploads = client.lock("job"), weakref.WeakSet()
+
+    class Upload:
+        error = None
+
+    async def handle(upload):
+        uploads.add(upload)
+        try:
+            await lock.acquire(0)
+        except TimeoutError as error:
+            upload.error = error if keeps_error else None
+
+    await lock.acquire()
+    for _ in range(20):
+        await handle(Upload())
+    gc.collect()
+    assert len(uploads) <= 2
+
+
+async def test_a_failure_is_remembered_while_its_function_runs_or_is_suspended(client):
+    lock = client.lock("job")
+
+    async def fail():
+        with pytest.raises(TimeoutError):
+            await lock.acquire(0)
+
+    await lock.acquire()
+    with pytest.raises(TimeoutError):
+        await lock.acquire(0)
+    await fail()
+    await asyncio.create_task(fail())
+    await lock.release()
+    assert lock.is_held
 
 
 async def test_only_the_ambiguous_form_logs_a_warning_and_only_once(client, caplog):
