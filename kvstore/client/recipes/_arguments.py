@@ -1,4 +1,4 @@
-"""Finds the arguments that a default record was given, so that the record can be built again with some changed. Pure.
+"""Finds the arguments that a default record was given, so that the record can be built again with some changed.
 
 An instance does not remember its arguments, so they are inferred by calling its constructor. A value that the
 constructor produces without being given it counts as computed. An argument is lost if the constructor changes or
@@ -10,6 +10,8 @@ import copy
 import dataclasses
 import enum
 import inspect
+import logging
+import weakref
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
@@ -17,7 +19,10 @@ from kvstore.client.recipes import _records
 
 Values = dict[str, Any]
 
+log = logging.getLogger("kvstore.client.recipes.decoded")
+
 _ABSENT = object()
+_warned: weakref.WeakKeyDictionary[type, dict[str, object]] = weakref.WeakKeyDictionary()
 
 
 class UnknownArguments(TypeError):
@@ -28,14 +33,16 @@ class Arguments:
     """The arguments of a default, which is a record, a `Call`, a mapping or None.
 
     `changed` names the arguments that will be replaced. `given` holds the arguments, and `lost` names those for which
-    `given` has only a substitute, or nothing."""
+    `given` has only a substitute, or nothing. `key` names the setting in the warning that precedes any trial."""
 
-    def __init__(self, default: Any, changed: Collection[str]) -> None:
+    def __init__(self, default: Any, changed: Collection[str], key: str) -> None:
         self.given: Values = _records.parts(default, changed)
         self.lost: set[str] = set()
-        self._kind: Any = type(default)
-        if _is_object(default) and _records.fields(self._kind):
-            self._fields = _records.fields(self._kind)
+        self._key = key
+        self._kind: Any = _records.class_of(default)
+        self._fields = _records.fields(self._kind) if _records.is_record(self._kind) else {}
+        if _is_object(default) and self._fields:
+            self._warn("a given value that equals the computed one counts as computed", "...")
             self._wanted = _state(default)
             self._parts = self.given
             self._infer(changed, substitutes={})
@@ -54,6 +61,40 @@ class Arguments:
         if self.lost - changes.keys():
             self._restore(record, changes, constructor)
         return record
+
+    def filled_in(self, name: str, changes: Values, stored: Callable[[], object]) -> object:
+        """Returns the value that the constructor creates for an omitted argument, or None.
+
+        `stored` returns the value that the keys alone describe. If the constructor modifies that value, the result is
+        None, because the constructor would process its own output a second time."""
+        if (
+            name in self.given
+            or not _records.has_hooks(self._kind)
+            or _records.tracks_given_fields(self._kind)
+        ):
+            return None
+        self._warn(f"it may fill in {name}", f"..., {name}=...")
+        attribute, arguments = self._attribute(name), self.given | changes
+        filled = self._try(arguments).get(attribute)
+        if filled is None:
+            return None
+        try:
+            value = stored()
+        except ValueError:  # The keys alone may lack a required field.
+            return filled
+        return filled if _is_same(value, self._try(arguments | {name: value}).get(attribute, value)) else None
+
+    def _warn(self, detail: str, arguments: str) -> None:
+        """Logs one warning per class and field name, unless no code of the application can notice the trials."""
+        name, kind, this_call = self._key.rpartition("/")[2], self._kind.__name__, object()
+        # Threads may decode concurrently, and setdefault() is atomic.
+        is_first = _warned.setdefault(self._kind, {}).setdefault(name, this_call) is this_call
+        if is_first and _records.has_hooks(self._kind):
+            log.warning(
+                "the default of the setting %r is inferred by calling %s() with trial arguments (%s); "
+                "to avoid that, declare the default with the factory functools.partial(%s, %s)",
+                *(self._key, kind, detail, kind, arguments),
+            )
 
     def _infer(self, changed: Collection[str], substitutes: Values) -> None:
         self.given = self._accepted(substitutes)

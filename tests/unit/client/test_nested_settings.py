@@ -234,3 +234,29 @@ def test_a_field_that_needs_an_unknown_init_var_is_an_error():
 def test_the_error_for_a_quoted_number_mentions_the_quotes():
     with pytest.raises(ValueError, match="x/port: expected int, not a quoted JSON string"):
         construct(make_dataclass("Settings", [("x", Database)]), {"x": b'{"port": "6432"}'})
+
+
+def test_one_warning_precedes_the_trials_and_exact_defaults_need_neither(caplog):
+    warnings_at_call = []
+
+    @dataclass(frozen=True)
+    class File:
+        path: str = "dev.db"
+        size: int | None = None
+
+        def __post_init__(self):
+            warnings_at_call.append(len(caplog.messages))
+
+    def decode(kind, default):
+        warnings_at_call.clear()
+        construct(make_dataclass("Settings", [("db", kind, default)]), {"db/size": b"2"})
+
+    decode(Cache, Cache(1))  # No code of this class can notice a trial.
+    for factory in (File, partial(File, "secret.db")):
+        decode(File, field(default_factory=factory))
+        assert warnings_at_call == [0]
+    for _ in range(2):
+        decode(File, File("secret.db"))
+        assert set(warnings_at_call) == {1}
+    (warning,) = caplog.messages
+    assert "'db'" in warning and "functools.partial(File, ...)" in warning and "secret" not in warning
