@@ -307,6 +307,28 @@ def test_watchers_continue_after_a_snapshot_is_installed(tmp_path):
     follower.machine.abandon()
 
 
+def test_a_snapshot_arrives_while_many_watchers_are_being_admitted(tmp_path, request):
+    leader, follower = Replica(str(tmp_path / "leader")), Replica(str(tmp_path / "follower"))
+    for replica in (leader, follower):
+        request.addfinalizer(replica.machine.abandon)
+        for number in range(300):
+            replica.put(b"k%03d" % number, b"1")
+    follower.turns()
+    hub, sinks = follower.machine.hub, [RecordingSink() for _ in range(600)]
+    for sink in sinks:
+        hub.watch(b"k", b"l", 295, sink=sink)
+    hub._catch_up.step()
+    assert hub._catch_up._held_scans
+    for number in range(3):
+        leader.put(b"k%03d" % number, b"2")
+    leader.machine.flush()
+    leader.machine.database.snapshot_to(str(tmp_path / "copy"))
+    follower.machine.switch_to(follower.machine.database.open_snapshot(str(tmp_path / "copy")))()
+    follower.turns()
+    for sink in sinks:
+        assert [revision for revision, _ in sink.keys] == list(range(295, 305))
+
+
 @pytest.mark.parametrize("start", [0, 2])
 def test_thousands_of_watchers_are_notified_over_several_iterations(replica, start):
     """With start=2, the watchers reconnect and have all missed the same event."""
