@@ -15,12 +15,12 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from benchmarks import previous as costs
-from tests.compat.previous import histories, old_tests
+from tests.compat.previous import histories, old_tests, programs
 from tests.compat.previous.builds import ROOT, install
 from tests.support.programs import argument_parser
 
 LAST_RELEASE = "60ddc0de"
-PARTS = {"tests": old_tests, "histories": histories, "costs": costs}
+PARTS = {"tests": old_tests, "programs": programs, "histories": histories, "costs": costs}
 INTENDED = tomllib.loads(Path(__file__).with_name("intended.toml").read_text())
 
 
@@ -77,7 +77,13 @@ def main():
         scratch.mkdir()
         differences += PARTS[part].compare(old, new, area, options.seed, scratch)
         print(f"=== {part}: {area} took {time.monotonic() - started:.0f} s\n")
-    return report(differences, options.release)
+    status = report(differences, options.release)
+    if ("programs", "client") in steps and options.release == LAST_RELEASE:
+        print(f"\n=== programs: client, against {programs.EARLIER_RELEASE}")
+        earlier = install(programs.EARLIER_RELEASE, directory / "earlier")
+        differences = [*programs.compare(earlier, new, "client", options.seed, directory)]
+        status |= report(differences, programs.EARLIER_RELEASE)
+    return status
 
 
 if __name__ == "__main__":

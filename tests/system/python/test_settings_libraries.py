@@ -1,10 +1,12 @@
-"""Live settings work with pydantic and msgspec, which the development environment does not contain."""
+"""Live settings work with pydantic and msgspec. CI uses the checkout, and `make verify` also the client's wheel."""
+
+import subprocess
+import sys
 
 import pytest
 
 from tests.support import computed_settings, generated_settings
-
-pytestmark = pytest.mark.deep
+from tools.launcher.cluster import running_cluster
 
 DEFAULTS = """
 from typing import Literal
@@ -86,20 +88,97 @@ for decoder, values in [
 """
 
 
-def test_generated_keys_change_only_the_settings_that_they_name(frameworks):
-    frameworks.python(generated_settings.__file__, "200")
+@pytest.fixture(
+    params=[pytest.param("checkout", marks=pytest.mark.slow), pytest.param("client", marks=pytest.mark.deep)]
+)
+def installation(request):
+    return request.param
 
 
-def test_generated_classes_are_built_as_their_constructors_build_them(frameworks):
-    frameworks.python(computed_settings.__file__, "200")
+@pytest.fixture
+def python(installation, request):
+    """A function that runs Python with the given arguments, and returns its output."""
+    if installation == "client":
+        return request.getfixturevalue("frameworks").python
+    return lambda *arguments: subprocess.check_output([sys.executable, "-P", *arguments], text=True)
 
 
-def test_defaults_survive_aliases_unions_and_subclasses(frameworks):
-    frameworks.python("-c", DEFAULTS)
+@pytest.fixture
+def seeds(installation):
+    return "200" if installation == "client" else "15"
 
 
-def test_neither_the_warning_nor_the_traceback_shows_a_secret(frameworks):
-    output = frameworks.python("-c", SECRETS)
+def test_generated_keys_change_only_the_settings_that_they_name(python, seeds):
+    python(generated_settings.__file__, seeds)
+
+
+def test_generated_classes_are_built_as_their_constructors_build_them(python, seeds):
+    python(computed_settings.__file__, seeds)
+
+
+def test_defaults_survive_aliases_unions_and_subclasses(python):
+    python("-c", DEFAULTS)
+
+
+def test_neither_the_warning_nor_the_traceback_shows_a_secret(python):
+    output = python("-c", SECRETS)
     assert output.count("ignoring invalid settings") == 3
     assert "user\n  Field required" in output
     assert "hunter2" not in output
+
+
+def test_pydantic_model_validates_its_own_fields(python):
+    program = """
+import sys, pydantic
+from kvstore.client.sync import Client
+
+class Settings(pydantic.BaseModel):
+    size: pydantic.PositiveInt = 1
+    hosts: list[str] = []
+    text: str = ""
+
+client = Client(sys.argv[1])
+for name, value in {"size": "2", "hosts": '["a"]', "text": "[1]"}.items():
+    client.put(f"config/{name}", value)
+view = client.view("config/").open()
+settings = view.decoded(Settings)
+client.put("config/size", "0")
+next(view.changes())
+print(settings.get(), settings.error.errors()[0]["type"])
+"""
+    with running_cluster() as cluster:
+        output = python("-c", program, cluster.endpoints[0])
+    assert output == "size=2 hosts=['a'] text='[1]' greater_than\n"
+
+
+def test_pydantic_models_accept_nested_keys_and_text_as_kvctl_stores_it(python):
+    program = r"""
+import re, typing, pydantic
+from kvstore.client.recipes.fields import construct
+
+class Database(pydantic.BaseModel):
+    host: str
+    port: int
+
+class Settings(pydantic.BaseModel, extra="forbid"):
+    db: Database
+    debug: bool
+    secret: pydantic.SecretStr
+    pattern: re.Pattern
+    level: typing.Literal[1, 2]
+    limit: int | None
+    size: int = pydantic.Field(alias="pool/size")
+
+values = {"db": b'{"port": 1}', "db/host": b"a", "debug": b"false\n", "secret": b"[1]", "pattern": b"[0]"}
+values |= {"level": b"2", "limit": b"", "pool/size": b"3"}
+print(construct(Settings, values))
+try:
+    construct(Settings, values | {"db/port": b"{"})
+except ValueError as error:
+    print(error.errors()[0]["loc"])
+"""
+    assert python("-c", program).splitlines() == [
+        "db=Database(host='a', port=1) debug=False secret=SecretStr('**********') pattern=re.compile('[0]') level=2 "
+        "limit=None size=3",
+        "('db', 'port')",
+    ]
