@@ -15,9 +15,9 @@ from pathlib import Path
 _POLL_S = 1.0
 _LINKS_MAX = 40  # Linux follows no more symbolic links in one path.
 _MOUNTS = "/proc/self/mounts"
-_NEEDS_VOLUME = "_KVSTORE_NEW_ARCHIVE_NEEDS_VOLUME"
-"""The variable with which kvstore-up.service forbids its member to create an archive on the root file system. That
-member runs as root, and gets the URL from its cluster even if the volume was never set up on its host."""
+REQUIRE_VOLUMES = "_KVSTORE_REQUIRE_VOLUMES"
+"""The variable with which kvstore-up.service forbids its member to create an archive on the root file system, or a log
+under a missing volume. That member runs as root, and gets the archive's URL even if its host has no such volume."""
 
 
 def require_mounted(path: str, table: str = "/etc/fstab") -> None:
@@ -43,7 +43,7 @@ def wait_until_mounted(path: str) -> None:
         with contextlib.suppress(OSError):
             require_mounted(path)
             is_on_volume = _read_table(_MOUNTS).keys() & _ancestors(path)[:-1]
-            if is_on_volume or os.path.isdir(path) or not os.environ.get(_NEEDS_VOLUME):
+            if is_on_volume or os.path.isdir(path) or not os.environ.get(REQUIRE_VOLUMES):
                 return
         time.sleep(_POLL_S)
 

@@ -7,6 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.member.archive import stores, volumes
+from kvstore.member.server.startup.data_directory import open_directory
+from kvstore.member.settings.data_dir import DataDirError
 
 
 @pytest.fixture
@@ -76,6 +78,23 @@ def test_only_the_host_unit_waits_for_an_unlisted_volume(host, tmp_path, monkeyp
     monkeypatch.setattr(volumes, "time", SimpleNamespace(sleep=lambda seconds: remedies.pop()()))
     stores.create_folder(f"file://{tmp_path}/standalone", str(record))
     assert remedies and (tmp_path / "standalone").is_dir()
-    monkeypatch.setenv("_KVSTORE_NEW_ARCHIVE_NEEDS_VOLUME", "1")
+    monkeypatch.setenv("_KVSTORE_REQUIRE_VOLUMES", "1")
     stores.create_folder(f"file://{root}", str(record))
     assert not remedies and root.is_dir() and record.read_text() == f"file://{root}"
+
+
+def test_host_unit_creates_no_log_under_a_missing_volume(host, tmp_path, monkeypatch):
+    def start(name):
+        return open_directory(
+            SimpleNamespace(data_dir=str(tmp_path / name), wal_dir=str(log), dry_run=False), None
+        )
+
+    log = tmp_path / "mnt/wal"
+    monkeypatch.setenv(volumes.REQUIRE_VOLUMES, "1")
+    host("mnt", "")
+    with pytest.raises(DataDirError, match="is not mounted"):
+        start("first")
+    assert not log.exists()
+    host("mnt", "mnt")
+    data, _ = start("second")
+    assert Path(data.wal).resolve() == log

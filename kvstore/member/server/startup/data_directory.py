@@ -10,7 +10,7 @@ from typing import Protocol
 from kvstore.member.replication.driver import Driver
 from kvstore.member.server.fatal import MemberFailed
 from kvstore.member.settings.config import Config
-from kvstore.member.settings.data_dir import DataDir, acquire, link_log
+from kvstore.member.settings.data_dir import DataDir, DataDirError, acquire, link_log
 from kvstore.member.wal.disk import RealDisk
 from kvstore.member.wal.log import Wal
 
@@ -37,9 +37,22 @@ def open_directory(config: Config, take_over: TakeOver) -> tuple[DataDir, Predec
         if config.dry_run:
             raise MemberFailed(f"--dry-run needs an etcd data directory, but {path} is not one")
         directory = acquire(path)
+        if config.wal_dir and not os.path.lexists(directory.wal):
+            require_log_volume(config.wal_dir)
         link_log(directory, config.wal_dir)
         return directory, None
     return take_over(config)
+
+
+def require_log_volume(wal_dir: str) -> None:
+    """Raises DataDirError if the member of kvstore-up.service would create `wal_dir` under a missing volume."""
+    from kvstore.member.archive import volumes
+
+    if os.environ.get(volumes.REQUIRE_VOLUMES) and not os.path.isdir(wal_dir):
+        try:
+            volumes.require_mounted(wal_dir)
+        except OSError as error:
+            raise DataDirError(f"cannot use --wal-dir {wal_dir}: {error.strerror}") from None
 
 
 def has_etcd(path: str) -> bool:
