@@ -108,7 +108,7 @@ class Watch(BlockingContext[aio.Watch], of=aio.Watch):
 
 class Leased(BlockingContext[aio.Leased], of=aio.Leased):
     def __enter__(self) -> Self:
-        run(self._of._enter(self._of._holds.site(sys._getframe().f_back)), self._of._undo_enter)
+        run(self._of._enter(self._of._begin_call(sys._getframe().f_back)), self._of._undo_enter)
         return self
 
     def __exit__(self, *raised: Any) -> None:
@@ -119,7 +119,7 @@ class Leased(BlockingContext[aio.Leased], of=aio.Leased):
             run(self._of._exit(block, raised[1]))
 
     def acquire(self, timeout_s: float | EllipsisType | None = ...) -> int:
-        site = self._of._holds.site(sys._getframe().f_back)
+        site = self._of._begin_call(sys._getframe().f_back)
         return run(self._of._acquire(timeout_s, Attempt(site)), lambda token: self._of._release(token, site))
 
     def release(self, token: int | None = None) -> None:
@@ -128,6 +128,7 @@ class Leased(BlockingContext[aio.Leased], of=aio.Leased):
             site = self._of._holds.site(sys._getframe().f_back)
         finally:
             run(self._of._release(token, site))
+        self._of._failures.forget_returned()
 
     key: bytes = shown(aio.Leased.key)
     token: int = shown(aio.Leased.token)

@@ -60,10 +60,14 @@ class Failures(Generic[B]):
 
     def take(self, frame: FrameType | None) -> CallSite[B] | None:
         """Returns the acquire() that last failed in this frame, if there is one, and forgets it."""
-        failed = self._failed.copy()
-        own = [attempt for attempt in failed if attempt.site.frame is frame]
-        self._forget(own + [attempt for attempt in failed if _has_returned(attempt.site.frame)])
+        own = [attempt for attempt in self._failed.copy() if attempt.site.frame is frame]
+        self._forget(own)
         return own[-1].site if own else None
+
+    def forget_returned(self) -> None:
+        """Frees the variables of the functions that have returned. Their finalizers may block or use the client, so the
+        background loop must not call this method."""
+        self._forget(attempt for attempt in self._failed.copy() if _has_returned(attempt.site.frame))
 
     def _forget(self, failures: Iterable[Attempt[B]]) -> None:
         for attempt in failures:

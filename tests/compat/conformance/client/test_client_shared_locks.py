@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import gc
 import random
+import threading
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -114,6 +115,24 @@ async def test_failed_attempts_do_not_accumulate_the_variables_of_their_callers(
         await handle(Upload())
     gc.collect()
     assert len(uploads) <= 2
+
+
+def test_variables_of_a_failed_caller_are_not_finalized_on_the_background_loop(client, cluster):
+    threads = []
+
+    def handle():
+        upload = set()
+        weakref.finalize(upload, lambda: threads.append(threading.current_thread()))
+        with contextlib.suppress(TimeoutError):
+            lock.acquire(0)
+        blocking.get("job")  # The background loop has finished with the failure by now.
+
+    with sync.Client(cluster.endpoints) as blocking, blocking.lock("job"):
+        lock = blocking.lock("job")
+        for _ in range(4):
+            handle()
+            gc.collect()
+        assert set(threads) == {threading.current_thread()}
 
 
 async def test_a_failure_is_remembered_while_its_function_runs_or_is_suspended(client):
