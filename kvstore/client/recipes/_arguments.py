@@ -6,6 +6,7 @@ rejects the value that the instance has for it, as a converter from seconds to m
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import enum
@@ -65,7 +66,7 @@ class Arguments:
     def filled_in(self, name: str, changes: Values, stored: Callable[[], object]) -> object:
         """Returns the value that the constructor creates for an omitted argument, or None.
 
-        `stored` returns the value that the keys alone describe. If the constructor modifies that value, the result is
+        `stored` returns the value that the keys alone describe. If the constructor modifies either value, the result is
         None, because the constructor would process its own output a second time."""
         if (
             name in self.given
@@ -78,11 +79,13 @@ class Arguments:
         filled = self._try(arguments).get(attribute)
         if filled is None:
             return None
-        try:
-            value = stored()
-        except ValueError:  # The keys alone may lack a required field.
-            return filled
-        return filled if _is_same(value, self._try(arguments | {name: value}).get(attribute, value)) else None
+        samples = [filled]
+        with contextlib.suppress(ValueError):  # The keys alone may lack a required field.
+            samples.append(stored())
+        for sample in samples:
+            if not _is_same(sample, self._try(arguments | {name: sample}).get(attribute, sample)):
+                return None
+        return filled
 
     def _warn(self, detail: str, arguments: str) -> None:
         """Logs one warning per class and field name, unless no code of the application can notice the trials."""
@@ -194,7 +197,7 @@ class Arguments:
         try:
             arguments = _copied(arguments)
             return _state(constructor(arguments) if constructor else _records.create(self._kind, arguments))
-        except Exception:  # A constructor may raise anything.
+        except (Exception, SystemExit):  # A constructor may raise anything.
             return {}
 
 

@@ -215,6 +215,8 @@ nested("none-then-dict-noargs", Options, {}, TIMEOUT, Options(options=MERGED))
 nested("none-then-dict", Options, {"host": "a"}, TIMEOUT, Options("a", MERGED))
 nested("none-then-whole-dict", Options, {}, {"options": '{"a": "b"}'}, Options(options={"a": "b"}))
 nested("none-then-converted-dict", Timeouts, {}, {"limits/read": 9}, Timeouts({"read": 9}))
+nested("none-then-converted-zero", Timeouts, {}, {"limits/read": 0}, Timeouts({"read": 0}))
+nested("none-then-whole-record", Service, {}, {"db": '{"port": 1}'}, Service(db=Plain(port=1)))
 nested("none-then-record", Service, {}, {"db/port": 1}, Service(db=Plain("db-1", 1, True)))
 nested(
     "none-then-derived-record", Service, {}, {"db/port": 1, "host": "b"}, Service("b", Plain("b", 1, True))
@@ -340,6 +342,24 @@ nested(
     "pyd-exclude-unset", TlsDatabase, {}, {"pool": 3}, observe=methodcaller("model_dump", exclude_unset=True)
 )
 nested("pyd-derived-literal", DerivedTls, {"host": "prod"}, {"pool": 2})
+
+
+class Dispatching(BaseModel):
+    db: TlsDatabase = TlsDatabase()
+
+    @field_validator("db", mode="before")
+    @classmethod
+    def dispatch(cls, data):
+        return {"disable": TlsDatabase}[data["sslmode"]](**data)
+
+
+Mode = make_dataclass("Mode", [("mode", Literal["lax", "strict"], "lax"), ("pool", int, 1)])
+StrictMode = make_dataclass("StrictMode", [("mode", Literal["lax", "strict"], "strict")], bases=(Mode,))
+Strict = create_model("Strict", db=(Mode, Field(default_factory=StrictMode)))
+Discriminated = Annotated[TlsDatabase, pydantic.Discriminator("sslmode")]
+top_level("pyd-validator-reads-tag", Dispatching, {"db/pool": 2}, "db.pool", 2)
+top_level("pyd-subclass-literal", Strict, {"db/pool": 2}, "db.mode", "strict")
+nested("pyd-discriminator-of-one", TlsDatabase, {}, {"pool": 3}, annotation=Discriminated)
 
 
 class FromEnvironment(BaseSettings, env_prefix="DB_"):
