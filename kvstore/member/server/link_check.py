@@ -1,6 +1,6 @@
 """Finds the running members to which this member has no link. The cluster then works, but tolerates fewer failures.
 
-A member counts as running while a third member has a link to it. A member without any link reports that it has no
+A member counts as running while it responds to a third member. A member without any link reports that it has no
 leader instead. No request is sent while all links work.
 """
 
@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 
+from kvstore.member.peers.link import PeerDeclined
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 
 TOLERANCE_S = 15.0
-"""The seconds for which a missing link is not reported. Other members need up to 10 s to drop a member that hangs."""
+"""The seconds for which a missing link is not reported, because links return one by one after a restart."""
 CONFIRMATION_S = 5.0
 """The seconds for which a third member's confirmation counts, so that one late response does not hide the problem."""
 _LINKED = b"\x01"
@@ -64,5 +65,14 @@ class LinkCheck:
             self._confirmed[peer] = first, max(last, asked_at)
 
     def serve(self, payload: bytes, reply: Callable[[bytes | None], None]) -> None:
-        """Handles a PeerMessage.HAS_LINK request."""
-        reply(_LINKED if self._transport.connected(int.from_bytes(payload, "big")) else b"")
+        """Handles a PeerMessage.HAS_LINK request. The member in question must respond too, because the connection to a
+        hung member can stay open."""
+
+        def done(response: bytes | None, error: Exception | None) -> None:
+            reply(_LINKED if error is None or isinstance(error, PeerDeclined) else b"")
+
+        peer = int.from_bytes(payload, "big")
+        if self._transport.connected(peer):
+            self._transport.request(peer, PeerMessage.HAS_LINK, b"", CONFIRMATION_S, done)
+        else:
+            reply(b"")
