@@ -53,6 +53,8 @@ def take_token(path: str, host: Host) -> Token | None:
     text = os.environ.pop(TOKEN_VARIABLE, None)
     if text is None and not path:
         return None
+    if text and path:
+        Log().say(f"ignoring {TOKEN_VARIABLE}, because --join-file takes precedence")
     try:
         if path:
             with open(path, encoding="utf-8-sig", errors="replace") as file:
