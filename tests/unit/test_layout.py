@@ -83,6 +83,7 @@ ALLOWED = {
         "kvstore.certs",
         "kvstore.backup",
         "kvstore.etcd_db",
+        "kvstore.member.archive.volumes",
         "kvstore.guarantees",
         "kvstore.hosts",
         "kvstore.up",

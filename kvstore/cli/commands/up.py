@@ -16,6 +16,7 @@ from kvstore.cli.host_failures import host_failures
 from kvstore.cli.options import CONNECTION, DURATIONS, Command, Settings, flag, switch
 from kvstore.cli.text import format_duration
 from kvstore.hosts.records import Refused
+from kvstore.member.archive.volumes import require_volume
 from kvstore.up import docker, membership, ports, start, supervisor
 from kvstore.up.directory import DEFAULT_PATH, HostDirectory
 from kvstore.up.flags import archive_settings, checked_address, https_settings
@@ -96,6 +97,7 @@ def up(settings: Settings, /, path: str, proxy_flags: Sequence[str], **options: 
     if not path:
         raise bad_arguments("--dir is empty: expected a directory")
     with host_failures(path):
+        require_volume(path)
         try:
             directory = HostDirectory(Path(os.path.abspath(path)))
             supervisor.execute(_prepare(settings, directory, proxy_flags, options))

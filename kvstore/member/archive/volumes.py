@@ -1,4 +1,4 @@
-"""Keeps an archive off the disk that lies under the mount point of a missing volume.
+"""Keeps an archive, a log or a host's directory off the disk that lies under the mount point of a missing volume.
 
 No function accesses a mounted file system that does not lead to the archive, because its server may hang.
 """
@@ -16,8 +16,8 @@ _POLL_S = 1.0
 _LINKS_MAX = 40  # Linux follows no more symbolic links in one path.
 _MOUNTS = "/proc/self/mounts"
 REQUIRE_VOLUMES = "_KVSTORE_REQUIRE_VOLUMES"
-"""The variable with which kvstore-up.service forbids its member to create an archive on the root file system, or a log
-under a missing volume. That member runs as root, and gets the archive's URL even if its host has no such volume."""
+"""The variable with which kvstore-up.service turns on require_volume(). That unit runs as root, so no permission keeps
+it from writing under the mount point of a missing volume."""
 
 
 def require_mounted(path: str, table: str = "/etc/fstab") -> None:
@@ -37,14 +37,24 @@ def require_mounted(path: str, table: str = "/etc/fstab") -> None:
             raise OSError(errno.ENODEV, f"the volume {directory} of {table} is not mounted", path)
 
 
+def require_volume(path: str) -> None:
+    """Raises OSError if kvstore-up.service must not create this directory: on the root file system, or below an empty
+    directory, which looks like a mount point. systemd mounts the state directory and each ReadWritePaths= entry."""
+    if not os.environ.get(REQUIRE_VOLUMES) or os.path.isdir(path):
+        return
+    require_mounted(path)
+    ancestors, mounted = _ancestors(path), _read_table(_MOUNTS)
+    parent = next(filter(os.path.isdir, ancestors))
+    if not mounted.keys() & ancestors[:-1] or not (parent in mounted or os.listdir(parent)):
+        raise OSError(errno.ENODEV, "the directory does not exist: mount its volume, or create it", path)
+
+
 def wait_until_mounted(path: str) -> None:
     """Blocks until a member may create the root directory of an archive at this path."""
     while True:
         with contextlib.suppress(OSError):
             require_mounted(path)
-            is_on_volume = _read_table(_MOUNTS).keys() & _ancestors(path)[:-1]
-            if is_on_volume or os.path.isdir(path) or not os.environ.get(REQUIRE_VOLUMES):
-                return
+            return require_volume(path)
         time.sleep(_POLL_S)
 
 

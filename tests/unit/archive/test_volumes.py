@@ -1,11 +1,14 @@
 """An archive is written if its own volume is mounted, and only then, whatever the state of other volumes."""
 
+import inspect
 import os
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from kvstore.cli.commands import up
+from kvstore.cli.failures import CommandFailed
 from kvstore.member.archive import stores, volumes
 from kvstore.member.server.startup.data_directory import open_directory
 from kvstore.member.settings.data_dir import DataDirError
@@ -98,3 +101,15 @@ def test_host_unit_creates_no_log_under_a_missing_volume(host, tmp_path, monkeyp
     host("mnt", "mnt")
     data, _ = start("second")
     assert Path(data.wal).resolve() == log
+
+
+@pytest.mark.parametrize("mounted", ["", "mnt"])
+def test_host_unit_founds_no_cluster_under_a_missing_volume(host, tmp_path, monkeypatch, mounted):
+    path = str(tmp_path / "mnt/backup/kv")
+    monkeypatch.setenv(volumes.REQUIRE_VOLUMES, "1")
+    monkeypatch.setattr(up, "_prepare", lambda *_: pytest.fail("the host has started"))
+    host("", mounted)
+    with pytest.raises(CommandFailed, match="mount its volume"):
+        inspect.unwrap(up.up.callback)(None, path=path, proxy_flags=())
+    host("", "mnt/backup")
+    volumes.require_volume(path)

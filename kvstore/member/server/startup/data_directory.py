@@ -46,13 +46,12 @@ def open_directory(config: Config, take_over: TakeOver) -> tuple[DataDir, Predec
 
 def require_log_volume(wal_dir: str) -> None:
     """Raises DataDirError if the member of kvstore-up.service would create `wal_dir` under a missing volume."""
-    from kvstore.member.archive import volumes
+    from kvstore.member.archive.volumes import require_volume
 
-    if os.environ.get(volumes.REQUIRE_VOLUMES) and not os.path.isdir(wal_dir):
-        try:
-            volumes.require_mounted(wal_dir)
-        except OSError as error:
-            raise DataDirError(f"cannot use --wal-dir {wal_dir}: {error.strerror}") from None
+    try:
+        require_volume(wal_dir)
+    except OSError as error:
+        raise DataDirError(f"cannot use --wal-dir {wal_dir}: {error.strerror}") from None
 
 
 def has_etcd(path: str) -> bool:
