@@ -15,6 +15,7 @@ from pathlib import Path
 _POLL_S = 1.0
 _LINKS_MAX = 40  # Linux follows no more symbolic links in one path.
 _MOUNTS = "/proc/self/mounts"
+_SYSTEM_PARTITIONS = {Path("/opt"), Path("/srv"), Path("/var")}
 REQUIRE_VOLUMES = "_KVSTORE_REQUIRE_VOLUMES"
 """The variable with which kvstore-up.service turns on require_volume(). That unit runs as root, so no permission keeps
 it from writing under the mount point of a missing volume."""
@@ -38,14 +39,17 @@ def require_mounted(path: str, table: str = "/etc/fstab") -> None:
 
 
 def require_volume(path: str) -> None:
-    """Raises OSError if kvstore-up.service must not create this directory: on the root file system, or below an empty
-    directory, which looks like a mount point. systemd mounts the state directory and each ReadWritePaths= entry."""
+    """Raises OSError if kvstore-up.service must not create this directory, because it would be on the system's disk.
+    The state directory and each ReadWritePaths= entry count as volumes, because systemd mounts them."""
     if not os.environ.get(REQUIRE_VOLUMES) or os.path.isdir(path):
         return
     require_mounted(path)
     ancestors, mounted = _ancestors(path), _read_table(_MOUNTS)
     parent = next(filter(os.path.isdir, ancestors))
-    if not mounted.keys() & ancestors[:-1] or not (parent in mounted or os.listdir(parent)):
+    volumes = mounted.keys() & ancestors[:-1]
+    if parent not in mounted and not os.listdir(parent):  # It looks like a mount point.
+        volumes -= _SYSTEM_PARTITIONS
+    if not volumes:
         raise OSError(errno.ENODEV, "the directory does not exist: mount its volume, or create it", path)
 
 

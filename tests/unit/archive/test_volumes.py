@@ -108,6 +108,9 @@ def test_host_unit_founds_no_cluster_under_a_missing_volume(host, tmp_path, monk
     path = str(tmp_path / "mnt/backup/kv")
     monkeypatch.setenv(volumes.REQUIRE_VOLUMES, "1")
     monkeypatch.setattr(up, "_prepare", lambda *_: pytest.fail("the host has started"))
+    host("", "mnt")
+    volumes.require_volume(path)
+    monkeypatch.setattr(volumes, "_SYSTEM_PARTITIONS", {tmp_path / "mnt"})
     host("", mounted)
     with pytest.raises(CommandFailed, match="mount its volume"):
         inspect.unwrap(up.up.callback)(None, path=path, proxy_flags=())
