@@ -17,6 +17,7 @@ import pytest
 
 from kvstore.client.sync import Client
 from kvstore.discovery import Instances, NobodyReady
+from kvstore.services.readiness.terms import LINGERING
 from kvstore.shared.instance import prefix
 from tests.compat.released import manuals
 from tests.support.http import fetch
@@ -319,6 +320,9 @@ def test_server_stays_announced_while_gunicorn_replaces_workers(workers, deploym
             wait_for_calls(calls, server, 200)
             with pytest.raises(TimeoutError):
                 deletions.next(0.1)
+        # The last request may have recycled the only worker, and only its successor can withdraw the instance.
+        time.sleep(1)
+        wait_for(lambda: LINGERING.encode() not in client.value(key), "a worker to take over", START_S)
         server.stop()
         assert client.value(key) is None
     assert failures(calls) == []
