@@ -7,8 +7,13 @@ The model
     differences.py     pure: finds what has changed between two sets of instances
     route_feed.py      follows the routes
     hints.py           receives announcements that are not in the store's log yet
+  candidates.py        pure: decides which instances receive the requests of a route
+  route_pools.py       presents the candidates of each route to an external proxy as a service
+  saved_state.py       saves the directory, so that the built-in proxy can restart without the store
+  routed_reporter.py   reports how long each instance took from ready to routed
   host_names.py        resolves host names, for proxies that accept only IP addresses
   setting_warnings.py  warns of settings that a proxy cannot honor
+  shift_warnings.py    pure: warns of the unexpected effects of a new traffic split
 
 Proxies
   builtin/             the built-in HTTP proxy; startup/ assembles it, and proxy.py handles requests
