@@ -34,6 +34,6 @@ class PeerMessage(IntEnum):
     HASH_KV = 42  # revision u64 -> checksum u32 and compaction revision u64, or empty
     OVERVIEW = 43  # time of the last known sample u32 -> overview.MARK and an OverviewResponse
     PREPARE_DELETIONS = 44  # PrepareDeletions -> empty, once they are prepared
-    HAS_LINK = 45  # member id u64 -> the byte 1 if the receiver has a link to that member, or empty
+    HAS_LINK = 45  # member id u64 -> the byte 1 if that member responds to the receiver, or empty
     INVITE = 0xFF00  # a ticket u64 with which to dial the sender on the channel "fetch"
     BARRIER = 0xFF01  # empty -> empty, once all earlier data on the connection has been read

@@ -70,8 +70,8 @@ async def store_addresses(urls: Iterable[str]) -> tuple[str, ...]:
 
 
 async def _find_local_host(endpoint: str) -> str:
-    # All instances of a process ask at once during a failover, and starting a thread blocks a busy host's event loop
-    # for milliseconds.
+    # During a failover, all instances of a process call this function concurrently. Starting a thread for each would
+    # block a busy host's event loop.
     if _literal_family(endpoint) is not None:
         return local_host(endpoint)
     return await in_thread(partial(local_host, endpoint))
