@@ -54,7 +54,7 @@ class Case(NamedTuple):
 CASES = {
     "routed": Case("from a ready instance to its first response through each proxy", ready.measure, BOTH),
     "container": Case(
-        "kvctl up compared with Traefik's Docker provider; needs root", container.measure, BOTH
+        "kvctl up compared with Traefik's Docker provider; needs root", container.measure, COMPILED_ONLY
     ),
     "many-sites": Case("a new site among 10,000 sites, compared with 100", many_sites.measure, BOTH),
     "proxy": Case("the request rate of the built-in proxy, compared with Caddy", request_rate.measure, BOTH),
