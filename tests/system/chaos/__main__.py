@@ -26,7 +26,7 @@ from tests.verification.report import next_seed, record
 from tools.launcher.hosts import isolate
 from tools.launcher.programs import KVSTORE
 
-ROUTING_EVERY = 10
+ROUTING_EVERY = 4
 CAN_ROUTE = shutil.which("haproxy") is not None and (Path(sys.executable).parent / "envoy").exists()
 EFFECTIVE_FAULTS_MIN = 3
 """A run counts only if at least this many faults began while the cluster was serving clients."""
@@ -139,7 +139,7 @@ def _plan(options, seed, shared_dir, older_command):
         if is_kvstore and seed % 4 == 0 and not older_command
         else "",
         upgraded_leads=seed % 2 == 1,
-        routing=is_kvstore and seed % ROUTING_EVERY == 0 and not older_command and CAN_ROUTE,
+        routing=is_kvstore and seed % ROUTING_EVERY == 2 and not older_command and CAN_ROUTE,
     )
 
 
