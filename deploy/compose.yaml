@@ -28,6 +28,8 @@ x-web: &web
     - announce
     - web
     - --address=:8000
+    - --route=127.0.0.1 # the host names in the URLs that reach this service
+    - --route=localhost
     - --check=/
     - --drain=500ms
     - --
@@ -86,14 +88,21 @@ services:
     user: "2379:2379" # the same user as the router, because both use the socket
     restart: unless-stopped
     ports: ["127.0.0.1:${WEB_PORT:-8080}:8080"]
+    # The shipped configuration listens on loopback, which a published port cannot reach.
+    command:
+      - sh
+      - -ec
+      - |
+        sed 's/bind 127.0.0.1:/bind :/' /usr/local/etc/haproxy/haproxy.cfg >/run/haproxy/haproxy.cfg
+        exec haproxy -W -db -f /run/haproxy/haproxy.cfg
     volumes:
-      - ./compose-haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro
+      - ./haproxy-sites.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro
       - haproxy:/run/haproxy
   router:
     <<: *kvstore
     environment: *kvctl
     healthcheck: {disable: true}
-    command: kvctl route haproxy --service web --socket /run/haproxy/admin.sock --backend web --server-options 'check inter 1s'
+    command: kvctl route haproxy --socket /run/haproxy/admin.sock --server-options 'check inter 1s'
     volumes: ["haproxy:/run/haproxy"]
 
 volumes:

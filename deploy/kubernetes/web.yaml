@@ -27,8 +27,22 @@ spec:
         - name: announcer
           image: kvstore:latest
           imagePullPolicy: IfNotPresent
-          args: [kvctl, announce, web, --address, "$(POD_IP):8000", --check, /]
+          args:
+            - kvctl
+            - announce
+            - web
+            - --address=$(POD_IP):8000
+            - --check=/
+            # The proxy routes by host name, so add the name of your Ingress.
+            - --route=web
+            - --route=web.$(NAMESPACE)
+            - --route=web.$(NAMESPACE).svc
+            - --route=web.$(NAMESPACE).svc.cluster.local
+            - --route=localhost # for `kubectl port-forward`
+            - --route=127.0.0.1
           env:
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: KVCTL_ENDPOINTS, value: "kvstore:2379"}
@@ -50,7 +64,7 @@ spec:
         - name: proxy
           image: kvstore:latest
           imagePullPolicy: IfNotPresent
-          args: [kvctl, route, builtin, --service, web, --listen, "0.0.0.0:8080"]
+          args: [kvctl, route, builtin, --listen, "0.0.0.0:8080"]
           env:
             - {name: KVCTL_ENDPOINTS, value: "kvstore:2379"}
           readinessProbe:

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-from pathlib import Path
 
 import pytest
 
@@ -76,11 +75,3 @@ def test_compose_starts_and_serves_a_request(compose):
     wait_for(
         lambda: compose.distinct_responses() == {"hello from web1"}, "the stopped web2 to get no requests"
     )
-
-
-def test_haproxy_configuration_matches_the_example():
-    def content(name):
-        text = (Path(ROOT) / "deploy" / name).read_text()
-        return text[text.index("global\n") :]
-
-    assert content("compose-haproxy.cfg") == content("haproxy.cfg").replace("127.0.0.1:8080", "*:8080")

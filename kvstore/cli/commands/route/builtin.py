@@ -34,10 +34,11 @@ ALL_IPV4_ADDRESSES = "0.0.0.0"
     "\b\nExamples:\n"
     "  kvctl route builtin --listen :80 --access-log -\n"
     "  kvctl route builtin --acme-email admin@shop.example --state-dir /var/lib/kvstore-proxy\n"
-    "  kvctl route builtin --service web --listen 0.0.0.0:8000\n"
-    "  kvctl route builtin --service web --listen :443 --tls-cert web.pem --tls-key web.key\n"
-    "  kvctl route builtin --service web --listen :8000 --balance least-requests --zone eu-1\n"
-    "  kvctl route builtin --service web --listen :8000 --status-listen 127.0.0.1:8001",
+    "  kvctl route builtin --listen :443 --tls-cert web.pem --tls-key web.key\n"
+    "  kvctl route builtin --listen :8000 --balance least-requests --zone eu-1\n"
+    "  kvctl route builtin --listen :8000 --status-listen 127.0.0.1:8001\n\n"
+    "\b\nThe proxy serves the routes that instances announce:\n"
+    "  kvctl announce web --address 127.0.0.1:9000 --route shop.example",
 )
 @keep_empty_option
 @optional_service_option

@@ -10,12 +10,13 @@ from kvstore.cli.options import Settings, duration, flag, setting
 
 @route_command(
     "caddy",
+    "This command is superseded. For a new setup, serve all services with a Caddyfile that `kvctl route template` "
+    "generates.\n\n"
     "\b\nExamples:\n"
     "  kvctl route caddy --service web --admin http://127.0.0.1:2019 --id web-upstreams\n"
     "  kvctl route caddy --service web --admin unix:///run/caddy/admin.sock --id web-upstreams\n\n"
     'Caddy\'s configuration needs `"@id": "web-upstreams"` in the reverse_proxy handler that kvctl updates. '
-    "Only JSON configurations can have it; `caddy adapt` converts a Caddyfile.\n\n"
-    "To serve all services, generate a Caddyfile with `kvctl route template`.",
+    "Only JSON configurations can have it; `caddy adapt` converts a Caddyfile.",
 )
 @proxy_options
 @setting(

@@ -21,9 +21,9 @@ from kvstore.cli.options import DURATION, Settings, duration, flag, setting
     "haproxy",
     "\b\nExamples:\n"
     "  kvctl route haproxy --socket /run/haproxy/admin.sock\n"
-    "  kvctl route haproxy --service web --socket /run/haproxy/admin.sock --backend web\n"
-    "  kvctl route haproxy --service web --socket /run/haproxy/admin.sock --backend web "
-    "--server-options 'check inter 1s'\n\n"
+    "  kvctl route haproxy --socket /run/haproxy/admin.sock --server-options 'check inter 1s'\n\n"
+    "\b\nFor a TCP backend, which has no routes:\n"
+    "  kvctl route haproxy --service db --socket /run/haproxy/admin.sock --backend db\n\n"
     "With --service, HAProxy needs `stats socket PATH level admin` and a backend with a dynamic balance algorithm "
     "(roundrobin, leastconn, random). The backend may be empty, because kvctl adds servers when they are needed. "
     "If it has slots, they are used first: `server-template kv 1-20 0.0.0.0:0 check inter 1s disabled`.\n\n"

@@ -31,9 +31,8 @@ Example, for nginx with a template that loops over `services` and `routes`:
       --check 'nginx -t' --reload 'nginx -s reload'
 
 \b
-For one service:
-  kvctl route template web.conf.j2 --output /etc/nginx/conf.d/web.conf --service web \\
-      --check 'nginx -t' --reload 'nginx -s reload'
+For an application that needs the addresses of one service:
+  kvctl route template app.ini.j2 --output app.ini --service db --reload 'systemctl reload app'
 
 \b
 For an application that keeps its configuration in the store:

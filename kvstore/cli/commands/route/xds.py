@@ -28,7 +28,6 @@ MISSING = "this command requires xds-protos: pip install grpcio xds-protos"
 EPILOG = """\b
 Examples:
   kvctl route xds --listen 127.0.0.1:18000 --envoy-listener 0.0.0.0:80
-  kvctl route xds --service web --listen 127.0.0.1:18000 --envoy-listener web=127.0.0.1:10000
   kvctl route xds-bootstrap envoy --server 127.0.0.1:18000 > envoy.json
   envoy -c envoy.json
 
