@@ -24,7 +24,11 @@ Registration
   taken_names.py       resolves conflicts with another announcer that uses the same name
   retry_backoff.py     delays between retries
   traefik.py           adds the keys that Traefik reads (traefik_schema.py)
+  route_options.py     validates the options of an instance's routes
+  route_claims.py      claims those routes for the instance's service
+  local_proxy.py       tells the proxy of `kvctl up` what the store has not confirmed
   stored.py            reads and watches registered instances
+  waiting.py           waits until enough registered instances are stable
 
 The child process
   process.py           starts and reaps the process
@@ -32,4 +36,6 @@ The child process
   stopping.py          drains and stops the process, and then the rest of its group
   terminal.py          hands the terminal to the process when the process needs it
   service_manager.py   notifies systemd of readiness
+
+console.py formats the log of the long-running commands.
 """
