@@ -30,6 +30,7 @@ x-web: &web
     - --address=:8000
     - --route=127.0.0.1 # the host names in the URLs that reach this service
     - --route=localhost
+    - --route=haproxy
     - --check=/
     - --drain=500ms
     - --
@@ -88,15 +89,8 @@ services:
     user: "2379:2379" # the same user as the router, because both use the socket
     restart: unless-stopped
     ports: ["127.0.0.1:${WEB_PORT:-8080}:8080"]
-    # The shipped configuration listens on loopback, which a published port cannot reach.
-    command:
-      - sh
-      - -ec
-      - |
-        sed 's/bind 127.0.0.1:/bind :/' /usr/local/etc/haproxy/haproxy.cfg >/run/haproxy/haproxy.cfg
-        exec haproxy -W -db -f /run/haproxy/haproxy.cfg
     volumes:
-      - ./haproxy-sites.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro
+      - ./compose-haproxy-sites.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro
       - haproxy:/run/haproxy
   router:
     <<: *kvstore

@@ -33,7 +33,7 @@ spec:
             - web
             - --address=$(POD_IP):8000
             - --check=/
-            # The proxy routes by host name, so add the name of your Ingress.
+            # The proxy routes by host name, so add each name or IP address that clients use.
             - --route=web
             - --route=web.$(NAMESPACE)
             - --route=web.$(NAMESPACE).svc
@@ -67,6 +67,13 @@ spec:
           args: [kvctl, route, builtin, --listen, "0.0.0.0:8080"]
           env:
             - {name: KVCTL_ENDPOINTS, value: "kvstore:2379"}
+          startupProbe: # a new proxy replaces an old one only once it serves the site
+            httpGet:
+              path: / # the path of --check
+              port: 8080
+              httpHeaders: [{name: Host, value: web}]
+            periodSeconds: 2
+            failureThreshold: 300
           readinessProbe:
             tcpSocket: {port: 8080}
             periodSeconds: 2

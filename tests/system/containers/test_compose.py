@@ -75,3 +75,12 @@ def test_compose_starts_and_serves_a_request(compose):
     wait_for(
         lambda: compose.distinct_responses() == {"hello from web1"}, "the stopped web2 to get no requests"
     )
+
+
+def test_haproxy_configuration_matches_the_example():
+    def rules(name):
+        text = (ROOT / "deploy" / name).read_text()
+        return text[text.index("global\n") : text.index("# The pool.")]
+
+    expected = rules("haproxy-sites.cfg").replace("127.0.0.1:8080", "*:8080")
+    assert rules("compose-haproxy-sites.cfg") == expected
