@@ -31,8 +31,9 @@ Example, for nginx with a template that loops over `services` and `routes`:
       --check 'nginx -t' --reload 'nginx -s reload'
 
 \b
-For an application that needs the addresses of one service:
-  kvctl route template app.ini.j2 --output app.ini --service db --reload 'systemctl reload app'
+For a TCP backend, which has no routes, in a file that nginx's `stream` block includes:
+  kvctl route template db.conf.j2 --output /etc/nginx/db.conf --service db \\
+      --check 'nginx -t' --reload 'nginx -s reload'
 
 \b
 For an application that keeps its configuration in the store:
@@ -43,8 +44,8 @@ To write the file once, before the application starts:
   kvctl route template app.ini.j2 --output app.ini --keys app/ --once
 
 \b
-web.conf.j2 is a Jinja2 template:
-  upstream web {
+db.conf.j2 is a Jinja2 template:
+  upstream db {
   {% for one in instances %}
     server {{ one.ip_address }} weight={{ one.weight }} max_fails=0;
   {% else %}
