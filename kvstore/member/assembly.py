@@ -40,6 +40,7 @@ from kvstore.member.commands import REQUIRED_VERSIONS, Kind
 from kvstore.member.peers.messages import NoticeHandler, PeerMessage, RequestHandler
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver, DriverOptions
+from kvstore.member.replication.hold_report import HoldReport
 from kvstore.member.replication.large_deletions import LargeDeletions
 from kvstore.member.replication.lease_clock import LeaseClock
 from kvstore.member.replication.lease_expiry import LeaseExpiry
@@ -87,6 +88,7 @@ class Member:
 
     driver: Driver
     lease_manager: LeaseManager
+    hold_report: HoldReport
     large_deletions: LargeDeletions
     member_changes: MemberChanges
     delays: MemberDelays
@@ -106,6 +108,7 @@ class Member:
             PeerMessage.RECEIVING: lambda from_id, _: self.driver.node.report_active(from_id),
             PeerMessage.FOLLOWER_NEEDS: self.driver.trimmer.noticed,
             PeerMessage.RENEWALS_DELAYED: self.lease_manager.clock.noticed,
+            PeerMessage.HELD_INSTANCES: self.hold_report.noticed,
             PeerMessage.BAD_COPY: self._bad_copy_reported,
             **self.comparison.handlers(),
         }
@@ -141,6 +144,7 @@ class Member:
         self.driver.tick()
         self.lease_manager.clock.tick(late_s)
         self.lease_manager.tick()
+        self.hold_report.tick()
         self.watches.tick()
         self.require_leader.tick()
         self.member_changes.tick()
@@ -256,7 +260,9 @@ def assemble(
         now=clock.now,
         call_later=clock.call_later,
         timeout_s=timeout_s,
+        hold_max_s=config.max_expiry_hold_s,
     )
+    hold_report = HoldReport(driver, peers, now=clock.now)
     member_changes = MemberChanges(
         driver,
         machine,
@@ -307,7 +313,7 @@ def assemble(
         **QuotaService(context).methods(),
         **ChangesService(context).methods(),
         **ClusterService(context, member_changes).methods(),
-        **MaintenanceService(context, defragment).methods(),
+        **MaintenanceService(context, defragment, lambda: hold_report.held_count).methods(),
         **AuthService(context, passwords, background, lease_clock).methods(),
         **SnapshotService(context).methods(),
         **HealthService().methods(),
@@ -317,6 +323,7 @@ def assemble(
     return Member(
         driver,
         lease_manager,
+        hold_report,
         large_deletions,
         member_changes,
         delays,

@@ -22,7 +22,8 @@ MEMBER = SHARED | {
     *("kvstore.transport", "raft"),
 }
 STATE = MEMBER | {"kvstore.member.state"}
-STATE_LAYERS = ("apply", "auth", "lessor", "mvcc", "watch", "storage", "encoding")  # the top one first
+STATE_MODULES = ("lessor", "expiry_hold", "sessions")
+STATE_LAYERS = ("apply", "auth", *STATE_MODULES, "mvcc", "watch", "storage", "encoding")  # the top one first
 REPLICATION = STATE | {"kvstore.member.wal", "kvstore.member.peers", "kvstore.member.replication"}
 API = REPLICATION | {"kvstore.member.api", "kvstore.member.settings", "kvstore.member.snapshot"}
 CLIENT = SHARED | {
@@ -49,7 +50,7 @@ ALLOWED = {
     "kvstore/member/settings": MEMBER | {"kvstore.member.settings"},
     "kvstore/member/state": STATE,
     **{
-        f"kvstore/member/state/{layer}".replace("lessor", "lessor.py"): MEMBER
+        f"kvstore/member/state/{layer}{'.py' if layer in STATE_MODULES else ''}": MEMBER
         | {f"kvstore.member.state.{lower}" for lower in (*STATE_LAYERS[number:], "meters")}
         for number, layer in enumerate(STATE_LAYERS)
     },

@@ -176,6 +176,7 @@ class Sources:
             "etcd_server_is_learner": is_learner(driver.node.conf, context.member_id),
             "etcd_server_quota_backend_bytes": max(0, context.config.quota_backend_bytes),
             "etcd_server_snapshot_apply_in_progress_total": 0,
+            "kvstore_held_instances": context.machine.lessor.hold.held_count,
             **({} if behind_s is None else {"kvstore_archive_behind_seconds": behind_s()}),
         }
 

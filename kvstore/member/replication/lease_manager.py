@@ -93,7 +93,9 @@ class LeaseManager:
         now: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], object],
         timeout_s: float,
+        hold_max_s: float = 0.0,
     ) -> None:
+        """`timeout_s` limits a request, and `hold_max_s` is --max-expiry-hold."""
         self._driver = driver
         self._machine = machine
         self._peers = requests
@@ -101,6 +103,7 @@ class LeaseManager:
         self._now = now
         self._call_later = call_later
         self._timeout_s = timeout_s
+        self._hold_max_s = hold_max_s
         driver.on_role.append(self._role_changed)
         machine.on_leases.append(self._start_deadlines)
         self.expiry = expiry
@@ -154,7 +157,7 @@ class LeaseManager:
 
     def _promote(self, term: int) -> Job[None]:
         while self._leading and self._driver.is_leader and self._driver.term == term:
-            if self._machine.lessor.promote(self.clock.now()):
+            if self._machine.lessor.promote(self.clock.now(), self._hold_max_s):
                 self._deadlines_term = term
                 self._start_deadlines()
                 return

@@ -232,6 +232,12 @@ SECTIONS: dict[str, dict[str, Flag]] = {
         "max-learners": Flag(
             "1", _count, "maximum number of learners (non-voting members), not counting read-only members"
         ),
+        "max-expiry-hold": Flag(
+            "60s",
+            parse_duration,
+            "how long an announced instance may outlive its TTL while most hosts are silent or many are reconnecting; "
+            "0 disables holds",
+        ),
         "auto-compaction-mode": Flag(
             "periodic",
             one_of("periodic", "revision"),

@@ -10,6 +10,7 @@ service instance whose lease is kept alive by a stream. Invariants:
   2. Each lease with a deadline has exactly one valid heap entry, `heap_due_at`, at or before the deadline. A renewal
      moves only the deadline. If the entry becomes due before the deadline, it is queued again.
   3. A lease whose deadline has passed is never renewed: it waits to be revoked, or for the next leader.
+     However, tick() may move the deadline of an instance instead of reporting it (expiry_hold.py).
   4. No renewal is acknowledged while a checkpoint of the lease is in the log or is being proposed.
 """
 
@@ -23,6 +24,7 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.member.state.encoding.records import LEASE_KEYS, LEASES
+from kvstore.member.state.expiry_hold import ExpiryHold
 from kvstore.member.state.storage.tables import ID, Tables
 from kvstore.pb.internal_pb2 import LeaseRecord
 from kvstore.shared.scheduler import Budget, Job, Scheduler, blocking_scheduler
@@ -102,6 +104,7 @@ class Lessor:
         self._ids_to_promote: list[int] | None = None
         """While this member is being promoted: the IDs of the leases that have no deadline yet."""
         self._checkpoints = LeaseCheckpoints(self._leases.get)
+        self.hold = ExpiryHold(0.0)  # empty unless this member is the leader
 
     # Replicated
 
@@ -121,7 +124,9 @@ class Lessor:
         lease = self._leases.pop(lease_id, None)
         if lease is None:
             raise errors.LeaseNotFound
-        self.instance_count -= bool(lease.session)
+        if lease.session:
+            self.instance_count -= 1
+            self.hold.forget(lease_id)
         return lease
 
     def claim(self, lease_id: int, session: int) -> Lease:
@@ -189,12 +194,13 @@ class Lessor:
 
     # The leader's clock
 
-    def promote(self, now: float) -> bool:
+    def promote(self, now: float, hold_max_s: float = 0.0) -> bool:
         """Starts the lease timers after this member has become leader, using the last known remaining times. One call
-        handles a limited number of leases, and returns False if it must be called again for the rest."""
+        handles a limited number of leases, and returns False if it must be called again for the rest. `hold_max_s` is
+        the most seconds by which a hold may postpone the expiry of an instance."""
         if self._ids_to_promote is None:
             self.demote()
-            self._ids_to_promote = list(self._leases)
+            self._ids_to_promote, self.hold = list(self._leases), ExpiryHold(hold_max_s)
         batch = self._ids_to_promote[-self._budget.items :]
         del self._ids_to_promote[-self._budget.items :]
         for lease in filter(None, map(self._leases.get, batch)):
@@ -204,6 +210,7 @@ class Lessor:
             lease.deadline = lease.heap_due_at = now + left_s
             lease.checkpoint_ms, lease.renewed = lease.remaining_ms, not lease.remaining_ms
             lease.pending_clears, lease.checkpoint_at = 0, None
+            self._inform_hold(lease, now)
             self._checkpoints.schedule(lease)
             heapq.heappush(self._heap, (lease.heap_due_at, lease.id))
         if self._ids_to_promote:
@@ -216,7 +223,7 @@ class Lessor:
         self.leading, self._ids_to_promote = False, None
         self._scheduler.free([self._heap, self._checkpoints.heap])
         self._heap, self._checkpoints.heap = [], []
-        self.unscheduled = []
+        self.unscheduled, self.hold = [], ExpiryHold(0.0)
 
     def discard(self) -> None:
         """Frees the leases, after a snapshot has replaced them."""
@@ -233,8 +240,15 @@ class Lessor:
             if lease.grace_ms and lease.deadline is not None:
                 due = min(due, lease.deadline)
             self._set_deadline(lease, due)
+            self._inform_hold(lease, now)
             self._checkpoints.schedule(lease)
         self.unscheduled = []
+
+    def _inform_hold(self, lease: Lease, now: float) -> None:
+        if lease.grace_ms:
+            self.hold.disconnected(lease.id, now)
+        elif lease.session:
+            self.hold.heard(lease.id, lease.session, lease.ttl_ms, now)
 
     def _set_deadline(self, lease: Lease, due: float) -> None:
         lease.deadline = due
@@ -259,6 +273,7 @@ class Lessor:
         if not self.leading:
             return []
         self.schedule(now)
+        self.hold.check(now)
         due: list[int] = []
         heap = self._heap
         for _ in range(self._budget.items):
@@ -269,6 +284,9 @@ class Lessor:
             if lease is None or lease.deadline is None or queued_at != lease.heap_due_at:
                 heapq.heappop(heap)
                 continue
+            # An instance that is due again was reported before, and its removal may be in the log.
+            if lease.session and queued_at <= lease.deadline <= now:
+                lease.deadline = self.hold.extended_deadline(lease_id, lease.deadline, now)
             if lease.deadline <= now:
                 due.append(lease_id)
                 lease.heap_due_at = now + EXPIRE_AGAIN_S
@@ -301,7 +319,8 @@ class Lessor:
             elif lease.checkpoint_ms:
                 results.append(HAS_CHECKPOINT)
             else:
-                lease.deadline = now + (lease.grace_ms or lease.ttl_ms) / 1000
+                self._set_deadline(lease, now + lease.lifetime_s)  # This may precede the end of a hold.
+                self._inform_hold(lease, now)
                 lease.renewed = True
                 results.append(lease.ttl_ms)
         return results

@@ -48,6 +48,7 @@ class Facts:
     certificates: Records | None = None
     is_outdated: bool = False  # whether the store has failed to confirm that the data above is current
     alarms: set[str] = field(default_factory=set)  # the kinds of the active ones
+    held_count: int = 0  # the instances that the store keeps beyond their TTL
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
@@ -124,7 +125,7 @@ def build(facts: Facts, now_ms: int) -> dict[str, Any]:
     return {
         "ok": not problems and not any(entry.problems for entries in sections for entry in entries),
         "problems": problems,
-        "warnings": facts.warnings,
+        "warnings": [*facts.warnings, *_hold_warnings(facts.held_count)],
         **{name: [*map(asdict, entries)] for name, entries in zip(SECTIONS, sections, strict=True)},
     }
 
@@ -135,6 +136,16 @@ def _alarm_problems(facts: Facts) -> list[str]:
     return [
         f"the {kind} alarm blocks writes, so no instance can be announced; run `kvctl status` on a member host"
         for kind in sorted(facts.alarms)
+    ]
+
+
+def _hold_warnings(count: int) -> list[str]:
+    if not count:
+        return []
+    instances = "1 overdue instance" if count == 1 else f"{count} overdue instances"
+    return [
+        f"the store is keeping {instances} for up to --max-expiry-hold, because many hosts are silent or reconnecting; "
+        "some instances that are shown as ready may be down"
     ]
 
 

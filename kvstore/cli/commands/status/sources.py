@@ -22,6 +22,8 @@ from kvstore.cli.options import CONNECTION, Settings, split_endpoints
 from kvstore.cli.run import explain
 from kvstore.client import contexts
 from kvstore.client.errors import PermissionDenied
+from kvstore.client.rpc.methods import STATUS
+from kvstore.pb.etcdserverpb_pb2 import StatusRequest
 from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
 from kvstore.services.certificates.records import Records
 from kvstore.shared.context_file import UP_FILE, location
@@ -132,6 +134,8 @@ async def _ask_store(settings: Settings, directory: str, facts: Facts) -> None:
             facts.is_outdated = False
             with contextlib.suppress(PermissionDenied, aio.Unimplemented):
                 facts.alarms = {alarm.kind for alarm in await client.alarms()}
+                member = await client.caller.read(STATUS, StatusRequest(), leader=False)
+                facts.held_count = member.kvstore_held_instances
     except aio.ClientError as error:
         is_local = isinstance(error, aio.Unreachable) and not error.by_tls and settings.context == "up"
         reason = (

@@ -34,7 +34,11 @@ Defragment = Callable[[Callable[[errors.StoreError | None], None]], None]
 class MaintenanceService:
     """Implements the RPCs of etcdserverpb.Maintenance, except Snapshot and Hash (snapshot.py)."""
 
-    def __init__(self, context: Context, defragment: Defragment) -> None:
+    def __init__(
+        self, context: Context, defragment: Defragment, held_count: Callable[[], int] = lambda: 0
+    ) -> None:
+        """`held_count` returns the number of instances that the leader keeps beyond their deadline."""
+        self._held_count = held_count
         self._context = context
         self._defragment = defragment
 
@@ -64,6 +68,7 @@ class MaintenanceService:
             storageVersion=CLUSTER_VERSION,
             dbSizeQuota=max(0, context.config.quota_backend_bytes),
             kvstore_version=VERSION,
+            kvstore_held_instances=self._held_count(),
         )
         if not node.leader_id:
             reply.errors.append("etcdserver: no leader")

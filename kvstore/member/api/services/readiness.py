@@ -10,8 +10,10 @@ log in at another member.
 With very many instances, each gets a longer TTL than its announcer requested (AnnouncementLoad). Responses contain the
 granted TTL, and announcers renew accordingly.
 
-The replicated state records which stream holds an instance, as a random session number. A broken stream that is
-detected late therefore cannot deregister an instance that another stream has taken over, even on another member.
+The replicated state records which stream holds an instance, as a session number (state/sessions.py). A broken stream
+that is detected late therefore cannot deregister an instance that another stream has taken over, even on another
+member. An announcement that was delayed on its way is rejected if its announcer has moved on to a later stream. One
+that was delayed after it was proposed is applied, and the later stream then gets LOST for its next renewal.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from kvstore.member.api.writes import Enqueue
 from kvstore.member.commands import TAKE_OVER_VERSION, Kind
 from kvstore.member.replication.lease_manager import LeaseManager
 from kvstore.member.replication.proposals import Done
+from kvstore.member.state import sessions
 from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.auth.store import Identity
 from kvstore.member.state.machine import StateMachine
@@ -127,26 +130,30 @@ class ReadinessService:
         }
 
     def announce(self, call: StreamCall) -> AnnounceStream:
-        return AnnounceStream(self, call, self._random.getrandbits(63) | 1)
+        return AnnounceStream(self, call, self._random.getrandbits(sessions.RANDOM_BITS))
 
 
 class AnnounceStream:
     """One announcer's stream. It registers, renews and deregisters a single instance."""
 
-    def __init__(self, service: ReadinessService, call: StreamCall, session: int) -> None:
+    def __init__(self, service: ReadinessService, call: StreamCall, random_bits: int) -> None:
         self._service = service
         self._context = service.context
         self._lease_manager = service.lease_manager
         self._hints = service.hints
         self._delayed_proposals = service.delayed_proposals
         self._call = call
-        self._session = session
+        self._random_bits = random_bits
+        self._session = 0  # set by the first announcement
         self._key = b""
         self._lease_id = 0
         self._wanted_ttl_ms = 0  # requested by the announcer
         self._ttl_ms = 0  # granted to the lease
         self._grace_ms = 0
         self._owns_instance = False  # this stream's announcement is or may be applied
+        self._queued: list[AnnounceRequest] | None = (
+            None  # the requests that wait while this member catches up
+        )
         self._unanswered = 0
         self._waiting_since = 0.0  # the time at which _unanswered last rose from 0
         self._ended = False
@@ -166,6 +173,40 @@ class AnnounceStream:
         self._unanswered += 1
         try:
             request = decoded(AnnounceRequest, data)
+        except errors.StoreError as refusal:
+            self._finish(*status_of(refusal))
+            return
+        if self._queued is not None:
+            self._queued.append(request)
+        elif self._lease_manager.clock.is_member_slow and self._may_overwrite(request):
+            self._serve_when_caught_up(request)
+        else:
+            self._serve(request)
+
+    def _may_overwrite(self, request: AnnounceRequest) -> bool:
+        """Returns whether the request writes the instance, and could be recognized as outdated."""
+        if request.HasField("announce"):
+            return bool(request.announce.stream_number)
+        return request.HasField("keep_alive") and self._needs_other_ttl()
+
+    def _serve_when_caught_up(self, request: AnnounceRequest) -> None:
+        """Waits for a read index. A member that has stalled may not know yet that the announcer has moved on."""
+        clock, queued = self._lease_manager.clock, [request]
+        self._queued, wait = queued, clock.begin_wait()
+
+        def caught_up(problem: errors.StoreError | None) -> None:
+            clock.end_wait(wait)
+            self._queued = None
+            if problem is not None:
+                self._fail(problem)
+            for each in queued:
+                if not self._ended:
+                    self._serve(each)
+
+        self._context.driver.read(caught_up)
+
+    def _serve(self, request: AnnounceRequest) -> None:
+        try:
             kind = request.WhichOneof("request")
             if self._context.auth.enabled:
                 self._identify()
@@ -199,6 +240,13 @@ class AnnounceStream:
     def _announce(self, request: Announcement) -> None:
         self._check(request)
         context = self._context
+        if not self._session:
+            self._session = sessions.new_session(
+                self._call.usage.address, request.stream_number, self._random_bits
+            )
+        if self._is_outdated(request):
+            self._fail(errors.OutdatedAnnouncement())
+            return
         if request.take_over:
             context.require_feature_version(TAKE_OVER_VERSION)
         # A reconnecting instance submits no keys, so that quotas cannot reject it. An instance with an existing lease
@@ -231,6 +279,15 @@ class AnnounceStream:
 
         keys = () if is_reconnecting else (request.key,)
         self._submit(request.value, finished, propose, keys=keys, cost=cost, take_over=request.take_over)
+
+    def _is_outdated(self, request: Announcement) -> bool:
+        """Returns whether a later stream of the announcer has announced the instance, or may have withdrawn it."""
+        if not request.stream_number:
+            return False
+        lease = self._context.machine.lessor.get(request.lease_id)
+        if lease is None:
+            return self._owns_instance and self._unanswered == 1
+        return sessions.stream_number_of(lease.session) > request.stream_number
 
     def _submit(
         self,
@@ -306,20 +363,22 @@ class AnnounceStream:
             raise errors.InvalidAnnouncement("keep_alive was sent, but nothing is announced on this stream")
         self._check_permission()
         lease = self._context.machine.lessor.get(self._lease_id)
-        if lease is not None and self._key not in lease.keys:
-            self._renewed(None, None)  # the key was deleted, so the announcer must announce again
+        if lease is not None and (self._key not in lease.keys or lease.session != self._session):
+            self._renewed(
+                None, None
+            )  # The key was deleted or overwritten, so the announcer must announce again.
             return
-        sustainable_ttl_ms = self._service.ttl_ms(self._wanted_ttl_ms)
-        # Change the lease's TTL only if the sustainable TTL differs from it by a factor of 2 or more.
-        value = None
-        if not self._ttl_ms < 2 * sustainable_ttl_ms < 4 * self._ttl_ms:
-            value = self._stored_value(self._key, self._lease_id)
+        value = self._stored_value(self._key, self._lease_id) if self._needs_other_ttl() else None
         if value is None:
             self._lease_manager.renew(self._lease_id, self._renewed)
             return
         # Announcing the same value again changes only the TTL, so routers see no event.
-        self._ttl_ms = sustainable_ttl_ms
+        self._ttl_ms = self._service.ttl_ms(self._wanted_ttl_ms)
         self._submit(value, self._announced_again, partial(self._delayed_proposals.enqueue, notified=False))
+
+    def _needs_other_ttl(self) -> bool:
+        """Returns whether the sustainable TTL differs from the lease's by a factor of 2 or more."""
+        return not self._ttl_ms < 2 * self._service.ttl_ms(self._wanted_ttl_ms) < 4 * self._ttl_ms
 
     def _withdraw(self) -> None:
         if not self._owns_instance:
