@@ -1,14 +1,18 @@
 """Accepts TLS connections: does the handshake and checks the client's certificate, before the protocol gets any data.
 
-A handshake takes a millisecond of cryptography. A dedicated thread performs all handshakes in sequence, and OpenSSL
+A handshake takes a millisecond of cryptography. A dedicated thread performs all handshakes, and OpenSSL
 releases the GIL while it works, so even a thousand clients that connect simultaneously do not block the event loop. In
 contrast, asyncio's TLS performs handshakes on the loop, keeps any number of them open for a minute, and drops the alert
 that would tell a client why it was rejected.
 
-A handshake that takes longer than `handshake_timeout_s` is aborted. If more than `half_open_max` handshakes are
-unfinished (half-open), the oldest handshake that is waiting for its client is aborted, because legitimate clients need
-only a few round trips. Handshakes that are waiting for the thread are kept, because otherwise no handshake would
-complete when thousands of clients connect simultaneously.
+The thread takes the newest step first, and skips closed connections. In the order of arrival, a backlog as long as the
+clients' dial timeout would never end, because each step would be computed for a client that has already dialed again.
+An older step waits only for as long as steps arrive faster than the thread computes them.
+
+A handshake that takes longer than `handshake_timeout_s` is aborted. If `half_open_max` unfinished (half-open)
+handshakes are waiting for their clients, the oldest of them is aborted, because legitimate clients need only a few
+round trips. Handshakes that are waiting for the thread do not count, because otherwise no handshake would complete when
+thousands of clients connect simultaneously.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ import ssl
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import cast
 from weakref import WeakKeyDictionary
 
@@ -29,13 +34,14 @@ from kvstore.transport.tls import certificates
 from kvstore.transport.tls.contexts import refusal
 from kvstore.transport.tls.rejection import Rejection
 from kvstore.transport.tls.reloader import CertificateReloader
+from kvstore.transport.tls.step_queue import StepQueue
 from kvstore.transport.tls.stream import TlsStream
 from kvstore.transport.tls.verification import take_rejected_name
 
 HANDSHAKE_TIMEOUT_S = 10.0
 HALF_OPEN_MAX = 512
 HALF_OPEN_BACKLOG_FACTOR = 8
-"""The factor by which open handshakes may exceed `half_open_max` if all of them are waiting for the thread."""
+"""The factor by which open handshakes may exceed `half_open_max` while they are waiting for the thread."""
 HANDSHAKE_BYTES_MAX = 256 << 10
 """The input limit during a handshake. OpenSSL accepts 100 KiB of certificates, and the first request may follow."""
 LINGER_S = 2.0
@@ -70,7 +76,9 @@ class TlsAcceptor:
         self.half_open: OrderedDict[Handshake, None] = OrderedDict()
         self.accepted: WeakKeyDictionary[TlsStream, certificates.CertificateIdentity] = WeakKeyDictionary()
         self.tasks: set[asyncio.Task[None]] = set()
+        self.computing_count = 0  # the half-open handshakes that wait for the thread
         self.pool = ThreadPoolExecutor(1, thread_name_prefix=f"tls-{reloader.settings.side}")
+        self.steps = StepQueue(self.pool)
         self._log_limit = TokenBucket(per_s=REFUSALS_LOGGED_PER_S, burst=REFUSALS_LOGGED_BURST, now=0.0)
         self._refusals_not_logged = 0  # since the last logged rejection
 
@@ -100,12 +108,13 @@ class TlsAcceptor:
             log.info("closed connections with revoked certificates", count=len(closed), holders=holders)
 
     def add(self, handshake: Handshake) -> None:
-        if len(self.half_open) >= self.half_open_max:
+        oldest = None
+        if len(self.half_open) - self.computing_count >= self.half_open_max:
             oldest = next((other for other in self.half_open if not other.is_computing), None)
-            if oldest is None and len(self.half_open) >= self.half_open_max * HALF_OPEN_BACKLOG_FACTOR:
-                oldest = next(iter(self.half_open))
-            if oldest is not None:
-                oldest.refuse("too many concurrent handshakes, and this one was the oldest")
+        elif len(self.half_open) >= self.half_open_max * HALF_OPEN_BACKLOG_FACTOR:
+            oldest = next(iter(self.half_open))
+        if oldest is not None:
+            oldest.refuse("too many concurrent handshakes, and this one was the oldest")
         self.half_open[handshake] = None
 
     def remove(self, handshake: Handshake) -> None:
@@ -148,11 +157,16 @@ class Handshake(asyncio.Protocol):
         self._outgoing = ssl.MemoryBIO()
         self._received: list[bytes] = []
         self._received_bytes = 0
-        self.is_computing = False  # the thread uses the SSL object: the loop must not touch it
+        self._pending_step: asyncio.Future[bool] | None = None
         self._is_done = False
         self._has_responded = False
         self._is_lingering = False
         self._address = ""
+
+    @property
+    def is_computing(self) -> bool:
+        """Whether the thread may be using the SSL object, which the event loop must then not touch."""
+        return self._pending_step is not None
 
     # From the socket
 
@@ -203,10 +217,10 @@ class Handshake(asyncio.Protocol):
     # The handshake
 
     def _step(self) -> None:
-        self.is_computing = True
         data, self._received = b"".join(self._received), []
-        step = self._loop.run_in_executor(self._acceptor.pool, self._advance, data)
-        step.add_done_callback(self._on_step_done)
+        self._acceptor.computing_count += 1
+        self._pending_step = self._acceptor.steps.submit(partial(self._advance, data))
+        self._pending_step.add_done_callback(self._on_step_done)
 
     def _advance(self, data: bytes) -> bool:
         """Runs on the thread. Returns whether the handshake is complete. Leaves data to send in _outgoing."""
@@ -233,7 +247,8 @@ class Handshake(asyncio.Protocol):
             raise Refused(reason)
 
     def _on_step_done(self, step: asyncio.Future[bool]) -> None:
-        self.is_computing = False
+        self._acceptor.computing_count -= 1
+        self._pending_step = None
         if self._transport is None or self._transport.is_closing() or step.cancelled():
             if not step.cancelled():
                 step.exception()  # marks it as retrieved; the connection was closed during the step
@@ -354,6 +369,8 @@ class Handshake(asyncio.Protocol):
 
     def _end(self) -> None:
         self._acceptor.remove(self)
+        if self._pending_step is not None:
+            self._pending_step.cancel()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

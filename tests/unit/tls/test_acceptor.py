@@ -8,15 +8,18 @@ import logging
 import select
 import socket
 import ssl
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 from dns import resolver
 
-from kvstore.transport.tls.acceptor import TlsAcceptor
+from kvstore.transport.tls.acceptor import Handshake, TlsAcceptor
 from kvstore.transport.tls.reloader import CertificateReloader
+from kvstore.transport.tls.step_queue import StepQueue
 from tools.launcher.certificates import client_context
 from tools.launcher.waiting import until
 
@@ -336,14 +339,59 @@ class FakeHandshake:
         self._acceptor.remove(self)
 
 
-def test_handshakes_that_wait_for_the_thread_are_evicted_last():
+@pytest.mark.parametrize(
+    ("waiting_for_client", "count", "refused"),
+    [({1, 20}, 24, []), ({1, 20}, 27, [0, 1, 2]), ({1, 5, 6, 7}, 8, [1])],
+    ids=["backlog", "backlog at its limit", "idle clients"],
+)
+def test_a_backlog_evicts_no_handshake_that_was_already_computed(waiting_for_client, count, refused):
     reloader = SimpleNamespace(settings=SimpleNamespace(side="client"))
     acceptor = TlsAcceptor(reloader, half_open_max=3)
-    handshakes = [FakeHandshake(acceptor, for_client=number == 1) for number in range(27)]
+    handshakes = [FakeHandshake(acceptor, for_client=number in waiting_for_client) for number in range(count)]
     for handshake in handshakes:
+        acceptor.computing_count = sum(other.is_computing for other in acceptor.half_open)
         acceptor.add(handshake)
-    assert [number for number, handshake in enumerate(handshakes) if handshake.is_refused] == [0, 1, 2]
-    assert len(acceptor.half_open) == 24
+    assert [number for number, handshake in enumerate(handshakes) if handshake.is_refused] == refused
+
+
+async def test_a_backlog_is_computed_newest_first_and_without_closed_connections(
+    one_way, authority, monkeypatch
+):
+    computed, advance, is_free = [], Handshake._advance, threading.Event()
+
+    def record(handshake, data):
+        computed.append(handshake)
+        return advance(handshake, data)
+
+    monkeypatch.setattr(Handshake, "_advance", record)
+    async with serving(one_way) as listener:
+        acceptor, clients = listener.acceptor, []
+        acceptor.pool.submit(is_free.wait, 60)
+        try:
+            for number in range(4):
+                clients.append(asyncio.create_task(listener.greeting(client(authority))))
+                await until(lambda count=number + 1: acceptor.computing_count == count)
+            handshakes = list(acceptor.half_open)
+            clients.pop(1).cancel()
+            await until(lambda: acceptor.computing_count == 3)
+        finally:
+            is_free.set()
+        assert await asyncio.gather(*clients) == ["<>"] * 3
+    assert [handshakes.index(each) for each in dict.fromkeys(computed)] == [3, 2, 0]
+    assert acceptor.computing_count == 0
+
+
+async def test_no_step_starves_below_capacity():
+    loop, results = asyncio.get_running_loop(), []
+    with ThreadPoolExecutor(1) as pool:
+        queue = StepQueue(pool)
+        oldest = [queue.submit(lambda: time.sleep(0.001) or True) for _ in range(50)]
+        deadline = loop.time() + 20
+        while not all(step.done() for step in oldest):
+            assert loop.time() < deadline
+            results.append(queue.submit(lambda: time.sleep(0.001) or True))
+            await asyncio.sleep(0.004)
+        assert all(await asyncio.gather(*oldest, *results))
 
 
 async def test_a_revocation_closes_and_rejects_only_the_connections_of_its_holder(
