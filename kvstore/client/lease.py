@@ -159,12 +159,19 @@ class Renewals:
     async def _exchange(self, endpoint: Endpoint, timeout_s: float) -> pb.LeaseKeepAliveResponse:
         if self._stream is None:
             self._stream = self._caller.open_stream(endpoint, LEASE_KEEP_ALIVE)
+        stream, check = self._stream, None
         try:
-            await self._stream.write(self._request)
-            return await self._stream.read(timeout_s)
+            await stream.write(self._request)
+            if not await stream.wait(timeout_s / 3):
+                # A load balancer acknowledges the data of a dead member, so only a new connection reaches another one.
+                check = asyncio.create_task(stream.replace_if_silent(timeout_s / 3))
+            return await stream.read(round(timeout_s * 2 / 3, 3))
         except BaseException:  # A late response must not be matched to the next request.
             self.close()
             raise
+        finally:
+            if check is not None:
+                check.cancel()
 
 
 class LeaseSession(Resource):

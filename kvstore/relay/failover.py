@@ -149,6 +149,11 @@ class ResponseTimer:
                 and stream is self._responsive_stream
             ):
                 await asyncio.sleep(4 * LATE_S)
+            elif self._failover.has_one_endpoint:
+                # The endpoint may be a load balancer, through which only a new connection reaches another member.
+                await asyncio.gather(stream.replace_if_silent(LATE_S), asyncio.sleep(LATE_S))
+                if not stream.is_replaced:
+                    continue
             elif not await self._failover.has_failed(stream.endpoint):
                 continue
             await self._leave(stream)

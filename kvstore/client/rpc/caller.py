@@ -87,8 +87,6 @@ class Caller:
         self._fixed_token = secret(settings.token) if self._login is None else ""
         self._loop: asyncio.AbstractEventLoop | None = None  # the loop that owns the channels
         self._channels: dict[Endpoint, Channel] = {}
-        self._disconnected_since: float | None = None  # for restore_connections()
-        self._restore_jitter = random.SystemRandom().uniform(0.5, 1.5)
         self.streams: set[Stream[Any, Any]] = set()
         """The open watch streams, which close() cancels."""
         self._tls: TlsContext | None = None
@@ -463,30 +461,6 @@ class Caller:
         self.has_connected = True
         if self._login is not None:
             await self._login.prepare(endpoint, timeout_s - (clock() - started))
-
-    def restore_connections(self, interval_s: float) -> None:
-        """Dials the disconnected endpoints in the background, about `interval_s` after a call has noticed them. The
-        delay is random, so that a restarted member is not dialed by all clients at the same time."""
-        now = asyncio.get_running_loop().time()
-        if self.closed or all(self._channel(endpoint).has_connection for endpoint in self.choice.endpoints):
-            self._disconnected_since = None
-        elif self._disconnected_since is None:
-            self._disconnected_since = now
-        elif now >= self._disconnected_since + interval_s * self._restore_jitter:
-            self._disconnected_since = None
-            for endpoint in self.choice.endpoints:
-                self._channel(endpoint).open_spare()
-
-    async def ping(self, endpoints: list[Endpoint], timeout_s: float) -> None:
-        """Returns when any of the endpoints responds or fails, or after `timeout_s`."""
-        if self.closed:
-            return
-        pings = [asyncio.create_task(self._channel(endpoint).ping(timeout_s)) for endpoint in endpoints]
-        try:
-            await asyncio.wait(pings, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for ping in pings:
-                ping.cancel()
 
     async def reach(self, limit_s: float) -> None:
         """Waits until an endpoint accepts a connection, and selects it for the next RPC. This is for applications that

@@ -7,14 +7,12 @@ The backoff is 50 ms at first and doubles up to 1 s. A connection that the serve
 its calls in progress, and new calls use a new connection. A request is written only to a connection whose server has
 sent its settings. If there is no such connection, the request was certainly not sent.
 
-A *spare* connection is opened in advance. It shortens the next dial to one round trip, but does not count as connected
-before then, because its server may have hung or a firewall may have forgotten it.
+DESIGN.md lists the states and timers of a connection.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ssl
 
 from kvstore.client.endpoints import Endpoint
@@ -31,8 +29,8 @@ from kvstore.shared.backoff import Backoff
 
 BACKOFF_FIRST_S = 0.05
 BACKOFF_LONGEST_S = 1.0
-SPARE_CHECK_S = 0.1
-"""The seconds after which a spare connection is replaced if the server's host has not acknowledged its check."""
+DIAL_PATIENCE_MAX = 4
+"""Each dial that times out doubles the time for the next handshake, up to this multiple of the dial timeout."""
 CLOSED = "the client was closed"
 _LOST = DialFailed("the connection was lost")
 
@@ -70,22 +68,17 @@ class Channel:
         self._keepalive_s = settings.keepalive_s
         self._connection: Connection | None = None
         self._connections: set[Connection] = set()  # the current connection and those that are draining
-        self._is_spare = False  # the current connection or dial is one that no call has asked for
         self._dialing: asyncio.Task[None] | None = None
         self._failure: DialFailed | None = None
         self._failed_address: Address | None = None  # the next dial tries it last
         self._backoff = Backoff(BACKOFF_FIRST_S, BACKOFF_LONGEST_S)
         self._backoff_until = 0.0
+        self._dial_patience = 1
         self._closed = False
         self._heads = Heads(endpoint, secure=tls is not None)
 
     @property
     def is_connected(self) -> bool:
-        return not self._is_spare and self._connection is not None and self._connection.takes_calls
-
-    @property
-    def has_connection(self) -> bool:
-        """Whether the channel is connected or has a spare connection."""
         return self._connection is not None and self._connection.takes_calls
 
     async def connect(self, timeout_s: float, *, again: bool = False) -> None:
@@ -96,13 +89,10 @@ class Channel:
         if self._closed:
             raise ClientClosed("the client is closed")
         loop = asyncio.get_running_loop()
-        if not self.has_connection:
-            self._is_spare = False  # A connection that is established from now on needs no check.
         if self._dialing is None:
             if self._failure is not None and not again and loop.time() < self._backoff_until:
                 raise self._unreachable(self._failure)
-            spare = self._connection if self._is_spare else None
-            self._dialing = loop.create_task(self._dial(spare), name=f"dial {self._endpoint.name}")
+            self._dialing = loop.create_task(self._dial(), name=f"dial {self._endpoint.name}")
         dialing, limit_s = self._dialing, min(timeout_s, self._settings.dial_timeout_s)
         await asyncio.wait((dialing,), timeout=max(limit_s, 0.0))
         if self._closed:
@@ -114,59 +104,55 @@ class Channel:
         dialing.result()
         raise self._unreachable(self._failure or _LOST)
 
-    def open_spare(self) -> None:
-        """Starts to dial unless there is a connection. A failure starts no backoff, which could delay a request."""
-        if not self.has_connection and self._dialing is None:
-            self._is_spare = True
+    async def replace_if_silent(self, connection: Connection, timeout_s: float) -> None:
+        """Waits up to `timeout_s` for any data on a connection, and otherwise starts to dial its replacement.
+
+        The connection stays in use until the replacement works. If the network is down or the server is overloaded,
+        giving up the connection sooner would gain nothing, and cost the server a handshake and new streams."""
+        if await connection.responds_within(timeout_s):
+            return
+        if connection is not self._connection:  # It is draining, so new calls use another connection anyway.
+            connection.give_up(f"{self._endpoint.name} is unresponsive: no response within {timeout_s:.3g} s")
+        elif self._dialing is None:
+            self._failed_address = connection.address
             self._dialing = asyncio.create_task(self._dial(), name=f"dial {self._endpoint.name}")
 
-    async def ping(self, timeout_s: float) -> None:
-        """Returns when the server responds, the connection fails, or `timeout_s` has passed. If the server's host has
-        acknowledged nothing by then, later calls use a new connection, because a firewall may be dropping this one."""
-        if (connection := self._connection) is not None and self.is_connected:
-            if (
-                not await connection.responds_within(timeout_s)
-                and connection.liveness.has_unacknowledged_data
-            ):
-                connection.retire()
-        else:
-            with contextlib.suppress(Unreachable, ClientClosed):
-                await self.connect(timeout_s)
+    async def _dial(self) -> None:
+        limit_s, clock = self._settings.dial_timeout_s, asyncio.get_running_loop().time
+        deadline = clock() + limit_s
 
-    async def _dial(self, spare: Connection | None = None) -> None:
-        limit_s = self._settings.dial_timeout_s
+        def start_handshake() -> Connection:
+            # The server may have a queue of handshakes, and dialing again would waste its work on this one.
+            if self._dial_patience > 1 and not timeout.expired():
+                timeout.reschedule(deadline + (self._dial_patience - 1) * limit_s)
+            return self._new_connection()
+
         try:
-            async with asyncio.timeout(limit_s):
-                if spare is not None and await self._check_spare(spare):
-                    return
+            async with asyncio.timeout_at(deadline) as timeout:
                 context = None if self._tls is None else self._tls.current()
-                connection = await dial(
-                    self._endpoint, context, self._new_connection, last=self._failed_address
-                )
+                connection = await dial(self._endpoint, context, start_handshake, last=self._failed_address)
         except TimeoutError:
+            self._dial_patience = min(2 * self._dial_patience, DIAL_PATIENCE_MAX)
             self._failed(self._timeout_failure(limit_s))
         except DialFailed as error:
             self._failed(error)
         else:
-            self._connection, self._context = connection, context
-            self._connections.add(connection)
-            self._failure = None
+            self._failure, self._dial_patience = None, 1
             self._backoff.reset()
+            self._use(connection, context)
         finally:
             self._dialing = None
 
-    async def _check_spare(self, spare: Connection) -> bool:
-        """Puts the spare connection into use and returns True if its server responds. Otherwise, closes it."""
-        has_responded = False
-        try:
-            while spare.takes_calls and not (has_responded := await spare.responds_within(SPARE_CHECK_S)):
-                if spare.liveness.has_unacknowledged_data:
-                    break
-        finally:
-            self._is_spare = False
-            if not has_responded:
-                spare.abort("the spare connection does not work")
-        return spare.takes_calls
+    def _use(self, connection: Connection, context: ssl.SSLContext | None) -> None:
+        """Makes a new connection the current one, unless the connection that it should replace has responded."""
+        previous = self._connection
+        self._connections.add(connection)
+        if previous is not None and previous.takes_calls and not previous.liveness.is_silent:
+            connection.retire()
+            return
+        self._connection, self._context = connection, context
+        if previous is not None and previous.takes_calls:
+            previous.give_up(f"{self._endpoint.name} responds only on a new connection")
 
     def _new_connection(self) -> Connection:
         settings = self._settings
@@ -179,8 +165,7 @@ class Channel:
 
     def _failed(self, failure: DialFailed) -> None:
         self._failure = failure
-        if not self._is_spare:
-            self._backoff_until = asyncio.get_running_loop().time() + self._backoff.next_s()
+        self._backoff_until = asyncio.get_running_loop().time() + self._backoff.next_s()
 
     def change_address(self) -> None:
         """Called after a failure that may be specific to the connected member. If the endpoint's host name has several

@@ -20,7 +20,7 @@ from typing import cast
 
 from kvstore.client.rpc.calls import Call, CallListener
 from kvstore.client.transport.http2 import Http2
-from kvstore.client.transport.liveness import PUSH_INTERVAL_S, Liveness, push
+from kvstore.client.transport.liveness import Liveness, keep_alive
 from kvstore.transport.wire.frames import ConnectionFault
 
 _PING = b"kvclient"  # the payload of a PING frame, which must have 8 bytes
@@ -58,7 +58,7 @@ class Connection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._close_timer: asyncio.TimerHandle | None = None
-        self._reservations: dict[Call, float] = {}  # the most seconds to stay parked for each call
+        self._park_s = 0.0  # how long the socket stays open after abort()
         self.is_parked = False
         self.first_bytes = b""
         """The first bytes received, for diagnosing a server that did not begin with HTTP/2 settings."""
@@ -274,37 +274,28 @@ class Connection(asyncio.Protocol):
         self.liveness.end()
         self._close_timer = self._loop.call_later(CLOSE_TIMEOUT_S, _abort, self._transport)
 
-    def reserve(self, call: Call, limit_s: float) -> None:
-        """Makes abort() park the connection until release(), but for at most `limit_s`."""
-        self._reservations[call] = limit_s
+    def reserve(self, limit_s: float) -> None:
+        """Makes abort() park the connection for `limit_s`. TCP keepalive must not close it sooner either."""
+        if limit_s > self._park_s:
+            self._park_s = limit_s
+            if self.socket is not None and self._transport is not None and not self._transport.is_closing():
+                keep_alive(self.socket, limit_s)
 
-    def release(self, call: Call, *, discard: bool) -> None:
-        """Ends a reservation. A parked connection closes after the last one. `discard` drops its undelivered data."""
-        self._reservations.pop(call, None)
-        if self.is_parked and not self._reservations and self._transport is not None:
-            if discard:
-                self._set_option(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            _abort(self._transport)
+    def give_up(self, why: str) -> None:
+        """Leaves a silent connection. Its RPCs may still complete, unless announcers need to move immediately."""
+        if self._park_s:
+            self.abort(why)
+        else:
+            self.retire()
 
-    def _park(self) -> None:
+    def _park(self, transport: asyncio.Transport) -> None:
         self.is_parked = True
         self.liveness.end()
-        self._set_option(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)  # The kernel must not close it either.
+        if self.socket is not None and not transport.is_closing():
+            with contextlib.suppress(OSError):  # Closing then drops the unsent data, which is outdated.
+                self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self._on_change(self)
-        self._push_until(self._loop.time() + max(self._reservations.values()))
-
-    def _push_until(self, deadline: float) -> None:
-        if self._loop.time() >= deadline:
-            self.abort(self.why, may_park=False)
-            return
-        if self._transport is not None and not self._transport.is_closing():
-            push(self.socket)
-        self._close_timer = self._loop.call_later(PUSH_INTERVAL_S, self._push_until, deadline)
-
-    def _set_option(self, level: int, option: int, value: int | bytes) -> None:
-        if self.socket is not None and self._transport is not None and not self._transport.is_closing():
-            with contextlib.suppress(OSError):
-                self.socket.setsockopt(level, option, value)
+        self._close_timer = self._loop.call_later(self._park_s, _abort, transport)
 
     def abort(self, why: str, *, may_park: bool = True) -> None:
         """Fails all RPCs, and closes or parks the connection immediately."""
@@ -314,10 +305,10 @@ class Connection(asyncio.Protocol):
             return
         if self._loop.is_closed():  # nothing can be scheduled on it any more
             self._hang_up()
-        elif not (may_park and self._reservations):
+        elif not (may_park and self._park_s):
             _abort(self._transport)
         elif not self.is_parked:
-            self._park()
+            self._park(self._transport)
 
     def _hang_up(self) -> None:
         if self.socket is not None:

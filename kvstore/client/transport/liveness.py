@@ -1,22 +1,15 @@
 """Detects dead connections.
 
 When a firewall is reloaded, a VPN or NAT mapping is renewed, or a host loses power, packets are dropped silently.
-
-| Situation | Symptom | Detected after |
-|---|---|---|
-| data was sent | TCP retransmits it, and nothing is acknowledged | 1 s |
-| the server hangs, but its host acknowledges | no response to a ping | ping_after_s + answer_within_s |
-| an RPC such as a watch is waiting | TCP keepalive fails (the server process never sees the probes) | 0.4 to 1.4 s |
-| the connection is idle | TCP keepalive fails, detected by the kernel alone | 3 s |
-
-The first and third checks require Linux; other systems rely on the remaining two. TCP_USER_TIMEOUT would be simpler,
-but it also closes connections to a server that is too busy to read.
+DESIGN.md lists the checks. TCP_USER_TIMEOUT would be simpler than the check of retransmissions, but it also closes
+connections to a server that is too busy to read.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import socket
 import sys
 from collections.abc import Callable
@@ -24,28 +17,23 @@ from typing import Protocol
 
 ACKNOWLEDGED_WITHIN_S = 0.5
 RETRANSMITS_MAX = 2  # reached after 0.8 s on a fast network, and later on a slow one
-PROBED_WITHIN_S = 0.2  # how long to wait for the response to a keepalive probe, on a fast network
-PUSH_INTERVAL_S = 0.1  # seconds between calls of push(); TCP itself retries only twice per second
 _LAST_READ_S = 0.001
 _TCP_KEEPALIVE = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}  # seconds, seconds, probes
 """The kernel sends and answers these probes, so 10,000 idle clients cost a member's host only a few percent of a
 core."""
-
+_KEEPIDLE_MAX_S = 32767
 
 # The positions of fields in struct tcp_info (linux/tcp.h).
 _TCPI_RETRANSMITS = 2
 _TCPI_PROBES = 3
 _TCPI_BACKOFF = 4  # how often the retransmission timeout has doubled
 _TCPI_UNACKED = slice(24, 28)  # segments in flight
-_TCPI_LAST_ACK_RECV = slice(56, 60)  # milliseconds since the last acknowledgment
-_TCPI_RTT = slice(68, 72)  # the round-trip time in microseconds
 _TCPI_NOTSENT_BYTES = slice(144, 148)
 _TCP_INFO_BYTES = 148
 
 
 class Socket(Protocol):
     def getsockopt(self, level: int, option: int, size: int, /) -> bytes: ...
-    def setsockopt(self, level: int, option: int, value: int, /) -> None: ...
 
 
 class Watched(Protocol):
@@ -85,12 +73,10 @@ class Liveness:
         self._waiting_since = 0.0
         self._ack_timer: asyncio.TimerHandle | None = None
         self._silence_timer: asyncio.TimerHandle | None = None
-        self._probe_timer: asyncio.TimerHandle | None = None
-        self._push_timer: asyncio.TimerHandle | None = None
         self._response: asyncio.Future[None] | None = None
 
     def end(self) -> None:
-        for timer in (self._ack_timer, self._silence_timer, self._probe_timer, self._push_timer):
+        for timer in (self._ack_timer, self._silence_timer):
             if timer is not None:
                 timer.cancel()
         self._notify_response()
@@ -109,8 +95,11 @@ class Liveness:
         """Records that an RPC has started on an idle connection. Silence before this point is normal."""
         self._waiting_since = self._loop.time()
         self._watch_silence()
-        if self._probe_timer is None:
-            self._probe_timer = self._loop.call_later(PROBED_WITHIN_S, self._check_probed)
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the server has sent nothing since a call of proven()."""
+        return self._response is not None
 
     async def proven(self, timeout_s: float, probe: Callable[[], None] | None = None) -> bool:
         """Pings the server or calls `probe`, and waits until the server sends anything or the connection closes.
@@ -133,47 +122,6 @@ class Liveness:
             self._connection.abort("the connection was lost: sent data is not acknowledged")
         elif unacknowledged:
             self.sent()
-
-    @property
-    def has_unacknowledged_data(self) -> bool:
-        """Whether the server's host has yet to acknowledge data. The result is False if the system does not tell."""
-        return _retransmission_state(self._connection.socket)[1]
-
-    def retry_sooner(self) -> None:
-        """Calls push() periodically for as long as TCP is retrying."""
-        if self._push_timer is None:
-            self._push_while_unanswered()
-
-    def _push_while_unanswered(self) -> None:
-        self._push_timer = None
-        if unanswered_count(self._connection.socket):
-            push(self._connection.socket)
-            self._push_timer = self._loop.call_later(PUSH_INTERVAL_S, self._push_while_unanswered)
-
-    def _check_probed(self) -> None:
-        """Checks TCP's keepalive probes, which are sent after each second of silence. An unanswered probe is repeated
-        immediately. If the second probe also fails, or TCP could not even send the probes, this method aborts the
-        connection. It does not leave that to TCP, which would reset a connection that should be parked."""
-        self._probe_timer = None
-        sock = self._connection.socket
-        info = _tcp_info(sock) if self._connection.is_busy else b""
-        if sock is None or not info:
-            return
-        silent_s = int.from_bytes(info[_TCPI_LAST_ACK_RECV], sys.byteorder) / 1000
-        round_trip_s = int.from_bytes(info[_TCPI_RTT], sys.byteorder) * 1e-6
-        answers_within_s = max(PROBED_WITHIN_S, 2 * round_trip_s)
-        pause_s = _TCP_KEEPALIVE["TCP_KEEPIDLE"] + answers_within_s - silent_s
-        if pause_s <= 0:
-            are_probes_lost = info[_TCPI_PROBES] >= _TCP_KEEPALIVE["TCP_KEEPCNT"]
-            if (are_probes_lost or pause_s < -1.9 * answers_within_s) and not _has_pending_data(info):
-                # Two probes have had time to be answered. TCP sends probes only while no data is in flight or queued,
-                # which is the case here, so the silence means that the connection is dead.
-                self._connection.abort("the connection was lost: the server acknowledged no probe")
-                return
-            pause_s = answers_within_s
-            if sys.platform == "linux":  # Setting the option again makes the kernel send a probe now.
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _TCP_KEEPALIVE["TCP_KEEPIDLE"])
-        self._probe_timer = self._loop.call_later(pause_s, self._check_probed)
 
     def _watch_silence(self) -> None:
         if self._silence_timer is None and self._ping_after_s > 0:
@@ -207,13 +155,6 @@ class Liveness:
         self._silence_timer = self._loop.call_later(self._answer_within_s, read_once_more)
 
 
-def push(sock: Socket | None) -> None:
-    """Makes TCP send the data that this host's own firewall or routes have held back."""
-    if sock is not None:
-        with contextlib.suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-
-
 def unanswered_count(sock: Socket | None) -> int:
     """Returns how many retransmissions or probes in a row the peer's host has not acknowledged, or 0 if unknown."""
     return _retransmission_state(sock)[0]
@@ -231,12 +172,7 @@ def _retransmission_state(sock: Socket | None, retransmits_evenly: bool = False)
     retransmits, probes = info[_TCPI_RETRANSMITS], info[_TCPI_PROBES]
     if retransmits_evenly and not info[_TCPI_BACKOFF]:
         retransmits = (retransmits + 1).bit_length() - 1  # the number that backoff allows in the same time
-    return max(retransmits, probes), _has_pending_data(info) or probes > 0
-
-
-def _has_pending_data(info: bytes) -> bool:
-    """Returns whether struct tcp_info shows data that is unacknowledged or unsent."""
-    return any(info[_TCPI_UNACKED] + info[_TCPI_NOTSENT_BYTES])
+    return max(retransmits, probes), any(info[_TCPI_UNACKED] + info[_TCPI_NOTSENT_BYTES]) or probes > 0
 
 
 def _tcp_info(sock: Socket | None) -> bytes:
@@ -247,10 +183,13 @@ def _tcp_info(sock: Socket | None) -> bytes:
     return b""
 
 
-def keep_alive(sock: socket.socket) -> None:
-    """Enables TCP keepalive, which also keeps NAT mappings from expiring."""
+def keep_alive(sock: socket.socket, silence_s: float = 0.0) -> None:
+    """Enables TCP keepalive, which also keeps NAT mappings from expiring. The kernel closes the connection after 3 s of
+    silence, or after `silence_s` if that is longer."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in _TCP_KEEPALIVE.items():
+    idle_s = math.ceil(silence_s) - _TCP_KEEPALIVE["TCP_KEEPINTVL"] * _TCP_KEEPALIVE["TCP_KEEPCNT"]
+    idle_s = min(max(idle_s, _TCP_KEEPALIVE["TCP_KEEPIDLE"]), _KEEPIDLE_MAX_S)
+    for name, value in (_TCP_KEEPALIVE | {"TCP_KEEPIDLE": idle_s}).items():
         if hasattr(socket, name):
             with contextlib.suppress(OSError):  # Python may know an option that the system lacks, as on Wine.
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -44,6 +44,7 @@ class Stream(Generic[Request, Response]):
         self._may_wake = False
         self._writer: asyncio.Future[None] | None = None  # the writer that flow control has blocked
         message = None if request is None else request.SerializeToString()
+        self._channel = channel
         self._connection, self._call = channel.open(method.path, metadata, self, message)
 
     @property
@@ -51,21 +52,9 @@ class Stream(Generic[Request, Response]):
         """Whether the endpoint's host name also resolves to other addresses than the one that this stream uses."""
         return self._connection.has_alternatives
 
-    @property
-    def is_parked(self) -> bool:
-        """Whether the client has given up the stream or its connection without telling the server."""
-        is_abandoned = self._cancelled and not self._call.has_ended
-        return (is_abandoned or self._connection.is_parked) and not self._connection.is_gone
-
     def reserve(self, limit_s: float) -> None:
-        """Keeps the socket open for `limit_s` after the client gives up the connection, or until release()."""
-        self._connection.reserve(self._call, limit_s)
-
-    def release(self, *, discard: bool = False) -> None:
-        """Ends the reservation and the RPC. `discard` drops the undelivered data of a parked connection."""
-        if self._ending is None:
-            self._connection.cancel(self._call)
-        self._connection.release(self._call, discard=discard)
+        """Makes the connection stay open for `limit_s` after the client has given it up."""
+        self._connection.reserve(limit_s)
 
     def put(self, request: Request) -> None:
         """Sends a small, infrequent request without waiting for flow control. Raises the error that ended the RPC."""
@@ -118,15 +107,20 @@ class Stream(Generic[Request, Response]):
         finally:
             self._may_wake = False
 
-    @property
-    def has_unacknowledged_data(self) -> bool:
-        """Whether the network or the server's host may be down. The host of a hung server acknowledges all data."""
-        return self._ending is None and self._connection.liveness.has_unacknowledged_data
+    async def replace_if_silent(self, timeout_s: float) -> None:
+        """Checks the connection because a response is late, as Channel.replace_if_silent() describes."""
+        await self._channel.replace_if_silent(self._connection, timeout_s)
 
-    def retry_sooner(self) -> None:
-        """Makes a request that could not leave this host do so as soon as the network returns."""
-        if self._ending is None:
-            self._connection.liveness.retry_sooner()
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the stream's connection is silent, and a new connection to its endpoint works."""
+        connection = self._connection
+        return connection.liveness.is_silent and not connection.takes_calls and self._channel.is_connected
+
+    def give_up_if_silent(self) -> None:
+        """Gives up the connection if nothing has arrived since the call of replace_if_silent()."""
+        if self._connection.liveness.is_silent:
+            self._connection.give_up(f"{self.endpoint.name} is unresponsive, and another member responds")
 
     async def ping_or_abort(self, timeout_s: float) -> None:
         """Pings the server. If nothing arrives within `timeout_s`, aborts the connection and all of its RPCs."""
@@ -157,10 +151,6 @@ class Stream(Generic[Request, Response]):
     def cancel(self) -> None:
         if self._ending is None and not self._cancelled:
             self._connection.cancel(self._call)
-        self.park()
-
-    def park(self) -> None:
-        """Fails all reads and writes, but leaves the RPC open at the server until release()."""
         self._cancelled = True
         _release(self._waiter)
         _release(self._writer)

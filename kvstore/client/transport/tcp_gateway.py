@@ -61,14 +61,13 @@ class Gateway:
 class End:
     """One side of a proxied connection. It is aborted if the network drops it, so that the client can fail over."""
 
-    is_busy = True  # for Liveness; the proxy cannot see whether RPCs are pending, so it assumes that they are
+    is_busy = True  # for Liveness; the proxy cannot see whether RPCs are pending
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
         self.writer = writer
         if (sock := self.socket) is not None:
             keep_alive(sock)
         self.liveness = Liveness(asyncio.get_running_loop(), self, ping_after_s=0, answer_within_s=0)
-        self.liveness.waits()
 
     @property
     def socket(self) -> Socket | None:

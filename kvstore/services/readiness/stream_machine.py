@@ -21,6 +21,7 @@ from kvstore.shared.instance import Instance, encode
 
 MAX_PATIENCE: Final = 8
 """The largest factor by which consecutive failures extend the timeouts for a response."""
+_UINT32_MAX: Final = (1 << 32) - 1
 
 
 class State(Enum):
@@ -66,6 +67,8 @@ class StreamMachine:
         # Cleared by the next success. Otherwise two announcers would take the name from each other forever.
         self._take_over = take_over
         self._has_announced = False
+        self._stream_number = 0  # lets members recognize the delayed announcements of earlier streams
+        self._must_repeat = False
 
     @property
     def awaits_response(self) -> bool:
@@ -79,6 +82,7 @@ class StreamMachine:
     def opened(self) -> AnnounceRequest | None:
         """Handles a new stream."""
         self.announced = self.announcing = None
+        self._stream_number = min(self._stream_number + 1, _UINT32_MAX)
         if self.stored_key is None:
             return self._withdraw(State.PROBING)
         if self.wanted is not None and self.wanted.key == self.stored_key:
@@ -97,12 +101,11 @@ class StreamMachine:
         self.state = State.RENEWING
         return AnnounceRequest(keep_alive=KeepAlive())
 
-    def reclaim(self) -> AnnounceRequest | None:
-        """Repeats the announcement, because a delayed one from an earlier stream may have overtaken it."""
-        if self.state is not State.HELD or self.announced is None:
-            return None
-        self.state, self.announcing = State.ANNOUNCING, self.announced
-        return self._announcement(self.announced, self._ttl_ms, self._grace_ms, take_over=False)
+    def repeat(self) -> AnnounceRequest | None:
+        """Repeats the announcement, because a delayed one from an earlier stream may have overtaken it. Members before
+        0.7.0 neither reject such an announcement nor report it."""
+        self._must_repeat = True
+        return self.want(self.wanted)
 
     def received(self, response: AnnounceResponse) -> AnnounceRequest | None:
         """Handles a response on the stream."""
@@ -169,7 +172,8 @@ class StreamMachine:
     def _reconcile(self) -> AnnounceRequest | None:
         """Takes the next step when no response is pending."""
         wanted = self.wanted
-        if wanted is not None and wanted != self.announced:
+        if wanted is not None and (wanted != self.announced or self._must_repeat):
+            self._must_repeat = False
             self.state, self.announcing, self.stored_key = State.ANNOUNCING, wanted, wanted.key
             return self._announcement(wanted, self._ttl_ms, self._grace_ms, take_over=self._take_over)
         if wanted is None and self.stored_key is not None:
@@ -191,5 +195,6 @@ class StreamMachine:
             ttl_ms=ttl_ms,
             grace_ms=grace_ms,
             take_over=take_over,
+            stream_number=self._stream_number,
         )
         return AnnounceRequest(announce=announcement)

@@ -3,8 +3,8 @@ withdraws it.
 
 The stream is opened while the instance is still starting, so that an announcement takes a single round trip. If
 the stream breaks, the instance is announced again under the same lease on a new stream, to another member if possible.
-The store keeps the instance for the grace period, so readers do not notice. A connection that merely falls silent
-stays open until a new stream works, so that a network outage does not start the grace period.
+The store keeps the instance for the grace period, so readers do not notice. A stream or connection that the announcer
+gives up stays open for another TTL, because closing it would start the grace period.
 
 stream_machine.py decides what to send. This module owns the stream, the timers and the log.
 """
@@ -19,7 +19,7 @@ from typing import Any
 
 from kvstore.client import Client, ClientError
 from kvstore.client.endpoints import Endpoint
-from kvstore.client.errors import InstanceTaken, LeaseNotFound, Unimplemented
+from kvstore.client.errors import ConnectionLost, InstanceTaken, LeaseNotFound, RequestTimeout, Unimplemented
 from kvstore.client.lease import renew_at_any
 from kvstore.client.rpc.methods import ANNOUNCE, LEASE_REVOKE
 from kvstore.client.rpc.permissions import advise
@@ -37,12 +37,6 @@ STANDBY_RETRY_S = 1.0
 """Seconds between a standby announcer's attempts to announce a container that another announcer has registered. The
 standby has to poll, because after the other announcer crashes, the store sends no event until the grace period ends.
 """
-OUTAGE_TTL_FRACTION = 0.42
-"""The fraction of the TTL for which an announcer waits for a response while the network seems down. It covers an outage
-of 40% of the TTL, and leaves a quarter of the TTL for a failover."""
-RECONNECT_INTERVAL_TTLS = 4
-"""The interval, in TTLs, at which an announcer reconnects to the members that it is not using. Without those
-connections, a whole fleet would need TLS handshakes during a failover, which take longer than its leases last."""
 # All instances of a process are renewed at the same time, so that the store reads and writes once for all of them.
 # The phase is random, which spreads the renewals of different processes.
 RENEWAL_PHASE = random.random()
@@ -65,8 +59,6 @@ class StreamRegistration:
         lease_id = random.SystemRandom().getrandbits(63) | 1
         self._machine = StreamMachine(lease_id, terms.ttl_ms, terms.grace_ms, take_over=terms.take_over)
         self._stream: AnnounceStream | None = None
-        self._parked_streams: list[AnnounceStream] = []
-        self._has_parked_announcement = False  # one of those streams may still deliver an announcement
         self._wanted_changed = asyncio.Event()
         self._backoff = RetryBackoff("retrying")
         self._conflict: Conflict | None = None  # the latest conflict since the last announcement
@@ -116,9 +108,6 @@ class StreamRegistration:
             if self._machine.stored_key is not None and not self.linger_ms:
                 await self._revoke_on_exit()
             raise
-        finally:
-            for stream in self._parked_streams:
-                stream.release()
 
     async def _use_stream(self, endpoint: Endpoint) -> None:
         """Keeps the instance announced on one stream until the stream fails, and raises that error."""
@@ -149,28 +138,20 @@ class StreamRegistration:
             raise
         finally:
             self._stream = None
-            if stream.is_parked:
-                self._park(stream)
+            if isinstance(cause, RequestTimeout | ConnectionLost):
+                was_announcing = machine.state is State.ANNOUNCING
+                asyncio.get_running_loop().call_later(
+                    machine.granted_ttl_ms / 1000, self._close, stream, was_announcing
+                )
             else:
-                stream.release()
+                stream.cancel()
             machine.closed(cause)
-            await stream.close()
 
-    def _park(self, stream: AnnounceStream) -> None:
-        """Keeps a stream that was given up, and releases the earlier ones that have ended meanwhile."""
-        for ended in [each for each in self._parked_streams if not each.is_parked]:
-            self._parked_streams.remove(ended)
-            ended.release()
-        self._parked_streams.append(stream)
-        self._has_parked_announcement |= self._machine.state is State.ANNOUNCING
-
-    def _release_parked_streams(self) -> None:
-        """Ends the earlier streams, whose requests are outdated now that a new stream works."""
-        while self._parked_streams:
-            self._parked_streams.pop().release(discard=True)
-        if self._has_parked_announcement:
-            self._has_parked_announcement = False
-            self._send(self._machine.reclaim())
+    def _close(self, stream: AnnounceStream, was_announcing: bool) -> None:
+        """Closes a stream that was given up one TTL ago."""
+        stream.cancel()
+        if was_announcing:
+            self._send(self._machine.repeat())
 
     def _send(self, request: AnnounceRequest | None) -> None:
         if request is not None and self._stream is not None:
@@ -181,60 +162,49 @@ class StreamRegistration:
     async def _read(self, stream: AnnounceStream) -> AnnounceResponse:
         machine = self._machine
         timeout_s = max(self._terms.ttl_ms / 1000, self._caller.settings.timeout_s) * machine.patience
-        # The member or the network may hang. Fail over to another member before the lease expires: wait a sixth of
-        # the TTL for the response, and another sixth for the ping.
+        # The member or the network may hang. Fail over before the lease expires: wait a sixth of the TTL for the
+        # response, and another sixth for the check of the connection.
         late_s = machine.granted_ttl_ms / 6000 * machine.patience
         if not self._has_lease or await stream.wait(late_s):
             return await stream.read(timeout_s)
         failover_task = asyncio.create_task(self._fail_over(stream, late_s), name="failover")
         try:
-            return await stream.read(timeout_s)
+            if not await stream.wait(timeout_s):
+                raise RequestTimeout(f"{stream.endpoint.name} does not respond in time")
         finally:
             failover_task.cancel()
+        return await stream.read(0)
 
     async def _fail_over(self, stream: AnnounceStream, late_s: float) -> None:
-        """Leaves the member whose response on `stream` is late.
+        """Checks the connection and keeps the lease alive through the other members while a response is late.
 
-        If the request is unacknowledged and a quorum of the members is silent, the network is probably down. The stream
-        then gets as long again to recover, because a whole fleet that fails over would overload the members just before
-        its leases expire."""
-        clock = asyncio.get_running_loop().time
-        started_at, limit_s = clock(), self._machine.granted_ttl_ms / 1000 * OUTAGE_TTL_FRACTION - late_s
-        stream.retry_sooner()
-        if limit_s > 0 and stream.has_unacknowledged_data and (others := self._other_endpoints(stream)):
-            await self._caller.ping(others[: max(1, len(others) // 2)], limit_s)
-            silent_s = clock() - started_at
-            await asyncio.sleep(min(silent_s, limit_s - silent_s))
-        pings = [stream.ping_or_abort(late_s)] if self._machine.announced is not None else []
-        await asyncio.gather(*pings, self._renew_elsewhere(stream, late_s))
-
-    def _other_endpoints(self, stream: AnnounceStream) -> list[Endpoint]:
-        return [endpoint for endpoint in self._caller.order() if endpoint != stream.endpoint]
-
-    async def _renew_elsewhere(self, stream: AnnounceStream, late_s: float) -> None:
-        """Keeps the lease alive through the other members while a response on `stream` is late.
-
-        A member that is cut off from the leader still answers pings. The stream is given up if another member renews
-        the lease `late_s` sooner than the stream's member. If the whole cluster is slow, the stream stays, because
-        moving it costs a write."""
+        A member that is cut off from the leader still answers the check. The stream is given up if another member
+        renews the lease `late_s` sooner than the stream's member. If the whole cluster is slow, the stream stays,
+        because moving it costs a write."""
         machine, choice = self._machine, self._caller.choice
-        while machine.state in (State.RENEWING, State.ANNOUNCING):
-            others = self._other_endpoints(stream)
-            working = await renew_at_any(self._caller, machine.lease_id, others, 2 * late_s)
+
+        async def renew_elsewhere() -> None:
+            others = [endpoint for endpoint in self._caller.order() if endpoint != stream.endpoint]
+            working = None
+            if machine.state in (State.RENEWING, State.ANNOUNCING):
+                working = await renew_at_any(self._caller, machine.lease_id, others, 2 * late_s)
             await asyncio.sleep(late_s)
+            if working is not None:
+                choice.answered(working)
+                stream.give_up_if_silent()
             # The members behind a single host name cannot be asked separately.
             if machine.state is State.RENEWING and (working or (not others and stream.has_alternatives)):
                 log.info("%s does not renew the lease; moving to another member", stream.endpoint.name)
-                stream.park()
-            if working is not None:
-                choice.answered(working)
+                stream.wake()
+
+        while True:
+            await asyncio.gather(stream.replace_if_silent(late_s), renew_elsewhere())
 
     def _receive(self, response: AnnounceResponse) -> None:
         """Passes a response to the state machine, and reports its effect."""
         machine = self._machine
         state, instance = machine.state, machine.announcing
         self._send(machine.received(response))
-        self._release_parked_streams()
         self._backoff.ttl_s = machine.granted_ttl_ms / 1000
         if response.old_login and not self._has_old_login:
             log.warning(
@@ -252,7 +222,6 @@ class StreamRegistration:
                 self._terms.on_lease(machine.lease_id, instance)
             case State.RENEWING, AnnounceResponse.RENEWED:
                 self._has_renewed = True
-                self._caller.restore_connections(RECONNECT_INTERVAL_TTLS * machine.granted_ttl_ms / 1000)
             case State.RENEWING, AnnounceResponse.LOST:
                 self._has_lease = False
                 log.warning("the lease is lost; announcing again")

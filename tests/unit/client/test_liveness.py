@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-import sys
 from collections.abc import AsyncIterator
 from typing import Any, cast
 
@@ -20,7 +19,7 @@ from tools.launcher.waiting import until
 
 
 class FakeConnection:
-    """A connection and its socket in one object, with TCP statistics that the test sets. Times in `pings`, `probed`
+    """A connection and its socket in one object, with TCP statistics that the test sets. Times in `pings`
     and `end` are seconds since the fake clock's start at 1000."""
 
     def __init__(self) -> None:
@@ -29,10 +28,6 @@ class FakeConnection:
         self.end: tuple[float, str] | None = None
         self.is_busy = False
         self.retransmits, self.probes, self.unacknowledged = 0, 0, 0
-        # The time of the last response to a TCP probe, or None if no probe is unanswered.
-        self.answered_at: float | None = None
-        self.probed: list[float] = []  # the times at which an extra TCP keepalive probe was triggered
-        self.rtt_s = 0.001
         loop = cast(asyncio.AbstractEventLoop, self.loop)
         self.liveness = Liveness(loop, self, ping_after_s=10.0, answer_within_s=5.0)
 
@@ -41,17 +36,10 @@ class FakeConnection:
         return self
 
     def getsockopt(self, level: int, option: int, size: int, /) -> bytes:
-        # Build Linux's struct tcp_info. Offset 56 is tcpi_last_ack_recv (ms), and 68 is tcpi_rtt (microseconds).
+        # Build Linux's struct tcp_info.
         info = bytearray(size)
         info[2], info[3], info[24] = self.retransmits, self.probes, self.unacknowledged
-        silent_s = 0.0 if self.answered_at is None else self.loop.now - self.answered_at
-        info[56:60] = round(silent_s * 1000).to_bytes(4, sys.byteorder)
-        info[68:72] = round(self.rtt_s * 1_000_000).to_bytes(4, sys.byteorder)
         return bytes(info)
-
-    def setsockopt(self, level: int, option: int, value: int, /) -> None:
-        assert option == socket.TCP_KEEPIDLE
-        self.probed.append(self.loop.now - 1000)
 
     def ping(self) -> None:
         self.pings.append(self.loop.now - 1000)
@@ -84,24 +72,6 @@ def test_a_server_that_is_slow_keeps_its_connection() -> None:
     connection.liveness.sent()
     connection.loop.run(9.9)
     assert (connection.end, connection.pings) == (None, []), "the server's host has acknowledged the request"
-
-
-def test_tcp_probes_again_immediately_while_calls_wait() -> None:
-    connection = FakeConnection()
-    connection.liveness.waits()
-    connection.is_busy = True
-    for _ in range(5):
-        connection.loop.run(1.0)
-        connection.answered_at = connection.loop.now
-    assert connection.probed == [], "each probe was answered"
-    connection.loop.run(1.7)
-    assert connection.probed == pytest.approx([6.2, 6.4]), "two extra probes are sent before the abort"
-    assert connection.end == (pytest.approx(6.6), "the connection was lost: the server acknowledged no probe")
-    connection.answered_at, connection.rtt_s = connection.loop.now, 0.3
-    connection.liveness.waits()
-    connection.probed.clear()
-    connection.loop.run(1.5)
-    assert connection.probed == [], "the timeout allows for a long round trip"
 
 
 def test_an_idle_connection_costs_nothing() -> None:

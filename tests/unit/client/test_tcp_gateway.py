@@ -27,7 +27,7 @@ def test_no_timer_inspects_a_closed_connection(monkeypatch):
                 writer.write_eof()
                 assert await reader.read() == b"hello"
                 writer.close()
-                await asyncio.sleep(liveness.PROBED_WITHIN_S * 1.5)  # wait until all timers have fired
+                await asyncio.sleep(liveness.ACKNOWLEDGED_WITHIN_S * 3)  # wait until all timers have fired
 
     uvloop.run(forward_one())
     assert loop_errors == []

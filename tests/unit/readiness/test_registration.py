@@ -136,33 +136,6 @@ async def test_only_a_host_name_is_looked_up_on_a_thread(endpoint, thread_count,
     assert own_address.in_thread.await_count == thread_count
 
 
-async def test_announcer_restores_its_spare_connection_without_a_flood():
-    dialed_at, clock = [], asyncio.get_running_loop().time
-
-    def hang_up(reader, writer):
-        dialed_at.append(clock())
-        writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
-        writer.close()
-
-    with running_cluster() as cluster:
-        async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as broken_member:
-            spare = f"127.0.0.1:{broken_member.sockets[0].getsockname()[1]}"
-            async with Client([*cluster.endpoints, spare], shuffle=False) as client:
-                client.caller._restore_jitter = 0.25  # makes the interval one TTL
-                registration = StreamRegistration(client, Terms(1000, 0, False, AsyncMock(), Mock(), Mock()))
-                registration._fail_over = AsyncMock()  # A late response must not cause a dial.
-                registration.hold(Instance("web", "a", "10.0.0.1:80"))
-                task = asyncio.create_task(registration.run())
-                await until(lambda: registration.announced, "the announcement")
-                dialed_at.clear()
-                started_at = clock()
-                await until(lambda: len(dialed_at) >= 2, "two attempts to reconnect")
-                assert dialed_at[1] - started_at >= 1
-                assert client.caller.choice.pinned.name != spare
-                task.cancel()
-                await asyncio.wait([task])
-
-
 def test_similar_extended_ttls_share_an_interval_of_at_most_a_third():
     assert renewal_interval_s(900, 900) == 0.3
     assert {renewal_interval_s(2000, granted_ms) for granted_ms in range(7500, 8000)} == {2.5}

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import socket
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
@@ -95,15 +94,6 @@ async def test_repeated_checks_of_a_member_do_not_close_the_connection(network):
             assert stream._connection.takes_calls
 
 
-async def test_a_hung_member_is_not_taken_for_a_network_outage(network):
-    async with announced(network) as (client, _, on_lease):
-        client.caller.ping = AsyncMock()
-        on_lease.reset_mock()
-        network.silent = network.endpoints[:1]
-        await until(lambda: on_lease.called, "the announcement at another member")
-        assert not client.caller.ping.called
-
-
 async def test_the_lease_is_renewed_while_a_change_waits_at_a_silent_member(network):
     async with announced(network) as (client, registration, _):
         network.silent, network.delivered = network.endpoints[:2], []
@@ -117,22 +107,6 @@ async def test_an_announcer_stays_if_no_member_does_better(network):
         stream, network.silent = registration._stream, network.endpoints
         await until(lambda: network.dropped.count(network.endpoints[1]) > 1, "a second round of renewals")
         assert registration._stream is stream
-
-
-@pytest.mark.parametrize(
-    ("member_count", "silent_count", "is_outage"), [(3, 1, False), (3, 2, True), (5, 2, False), (5, 3, True)]
-)
-async def test_a_failover_waits_only_if_a_quorum_is_silent(endpoint, member_count, silent_count, is_outage):
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        targets = [f"127.0.0.1:{silent.getsockname()[1]}"] * silent_count + [endpoint] * member_count
-        endpoints = [f"http://{targets[number]}/{number}" for number in range(member_count)]
-        async with Client(endpoints, shuffle=False, dial_timeout_s=600) as client:
-            registration = StreamRegistration(client, Terms(600_000, 0, True, AsyncMock(), Mock(), Mock()))
-            registration._renew_elsewhere = AsyncMock()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(0.3 if is_outage else 20):
-                    await registration._fail_over(Mock(endpoint=client.caller.choice.pinned), 1)
-            assert registration._renew_elsewhere.called != is_outage
 
 
 async def test_a_plain_lease_is_not_renewed_twice_at_a_silent_member(network):
