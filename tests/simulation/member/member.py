@@ -195,6 +195,7 @@ class SimulatedMember:
                 config_of(f"n{self.id}"),
                 strict_reconfig_check=self.options.strict_reconfig,
                 max_learners=self.learners_max,
+                max_expiry_hold_s=self.options.max_expiry_hold_s,
             ),
             DriverOptions(
                 request_timeout_s=self.options.request_timeout_s,

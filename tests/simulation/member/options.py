@@ -75,6 +75,7 @@ class Options:
     slow_disk_s: float = 1.0
     hands_over_often: bool = False  # a slow leader transfers leadership after much shorter delays than usual
     snapshot_bytes_per_s: float = 1e6  # the transfer rate; most snapshots have 50 to 100 kB
+    max_expiry_hold_s: float = 60.0  # --max-expiry-hold
 
     @classmethod
     def draw(cls, random):

@@ -1,13 +1,16 @@
 """The reference model of the replicated state: it applies the same commands as the members, as simply as possible,
 and writes what happens into the history."""
 
+from itertools import zip_longest
+
 from kvstore.guarantees.history import Compaction, LeaseEnd, LeaseStart, Revision
 from kvstore.guarantees.model import RequestFails, delete_keys, evaluate
 from kvstore.guarantees.timeline import Timeline
 from kvstore.member.commands import Kind
 from kvstore.pb import etcdserverpb_pb2 as pb
-from kvstore.pb.internal_pb2 import LeaseCheckpoint, LeaseExpire
+from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, LeaseCheckpoint, LeaseExpire
 from kvstore.pb.quota_pb2 import QuotaRemoveRequest, QuotaSetRequest
+from kvstore.pb.readiness_pb2 import AnnounceResponse
 
 _REQUESTS = {
     Kind.PUT: pb.PutRequest,
@@ -28,6 +31,7 @@ class ReferenceModel:
         self.timeline = Timeline()
         self.compact_revision = 0
         self.leases = {}  # lease -> TTL in seconds
+        self.sessions = {}  # lease of an announced instance -> the session that holds the lease
         self.attached = {}  # key -> lease
         # Member -> (incarnation, sequence) of its last batch.
         self.last_batches = {}
@@ -45,6 +49,13 @@ class ReferenceModel:
             raise RequestFails("MemberNotFound")
         if kind in (Kind.QUOTA_SET, Kind.QUOTA_REMOVE):
             self._change_quota(kind, payload)
+        if kind == Kind.ANNOUNCE:
+            response = self._announce(Announce.FromString(payload))
+            return self.timeline.revision, response
+        if kind == Kind.ANNOUNCE_END:
+            end = AnnounceEnd.FromString(payload)
+            if self.sessions.get(end.lease_id) == end.session and not end.grace_ms:
+                self._end(end.lease_id, expired=False)
         if kind not in _REQUESTS:
             return self.timeline.revision, None
         request = _REQUESTS[kind].FromString(payload)
@@ -68,11 +79,22 @@ class ReferenceModel:
     def expire(self, payload, term, revision=None):
         """Expires the leases of a LeaseExpire command. If `revision` is given, stops when that revision is reached."""
         request = LeaseExpire.FromString(payload)
-        for lease in request.IDs if request.term == term else ():
+        for lease, session in zip_longest(request.IDs, request.sessions, fillvalue=0):
             if self.timeline.revision == revision:
                 break
-            if lease in self.leases:
+            if request.term == term and lease in self.leases and self.sessions.get(lease, 0) == session:
                 self._end(lease, expired=True)
+
+    def _announce(self, request):
+        """Registers an instance, or assigns it to a new session. Simulated announcers never compete for a key, and
+        never change its value."""
+        if request.lease_id not in self.leases:
+            self.leases[request.lease_id] = request.ttl_ms / 1000
+            put = pb.PutRequest(key=request.key, value=request.value, lease=request.lease_id)
+            effect = evaluate(put, self.timeline, self.leases.__contains__, self.compact_revision)
+            self._write(effect.events, self.simulator.next_order())
+        self.sessions[request.lease_id] = request.session
+        return AnnounceResponse(lease_id=request.lease_id, ttl_ms=request.ttl_ms)
 
     def _write(self, events, order):
         if not events:
@@ -128,6 +150,7 @@ class ReferenceModel:
 
     def _end(self, lease, *, expired):
         del self.leases[lease]
+        self.sessions.pop(lease, None)
         keys = sorted(key for key, each in self.attached.items() if each == lease)
         order = self.simulator.next_order()
         revision = self._write(delete_keys(keys, self.timeline.revision + 1), order)

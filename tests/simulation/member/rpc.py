@@ -4,6 +4,8 @@ from collections import deque
 from typing import NamedTuple
 
 from kvstore import errors
+from kvstore.shared.author import author
+from kvstore.shared.meters import Usages
 from tests.support.fakes import FakeCall
 
 UNKNOWN = "unknown"
@@ -53,11 +55,12 @@ class SimulatedStream:
     deadline = None
     common_name = ""
 
-    def __init__(self, simulator, process, listener, *, read_interval_s, buffer_scale):
+    def __init__(self, simulator, process, listener, *, read_interval_s, buffer_scale, address):
         """`listener` has the methods on_message(data, order), where `order` says when the message was sent, and
         on_end(error). `read_interval_s` is the time that the client takes per message. `buffer_scale` multiplies
-        buffered_bytes, so that a few unread messages fill the buffer."""
+        buffered_bytes, so that a few unread messages fill the buffer. `address` is the client's source address."""
         self.metadata = {}
+        self.usage = Usages().of(address)
         self.client = simulator.next_order()  # identifies the connection, and is the same in every replay
         self.cancelled = False
         self.handler = None
@@ -77,6 +80,9 @@ class SimulatedStream:
     @property
     def buffered_bytes(self):
         return self._unread_bytes * self._buffer_scale
+
+    def author(self, user=""):
+        return author(self.usage.address, user, self.common_name, "/simulated/Stream")
 
     def send(self, message):
         if self.cancelled:
@@ -187,7 +193,7 @@ class SimulatedServers:
         member.process.schedule(CLIENT_DELAY_S * simulator.random.random(), arrive)
         return call
 
-    def stream(self, member_id, path, listener, *, read_interval_s=0.0, buffer_scale=1):
+    def stream(self, member_id, path, listener, *, read_interval_s=0.0, buffer_scale=1, address="client"):
         """Opens and returns a stream. Returns None if the member is down."""
         member = self._members[member_id]
         if member.process is None:
@@ -198,6 +204,7 @@ class SimulatedServers:
             listener,
             read_interval_s=read_interval_s,
             buffer_scale=buffer_scale,
+            address=address,
         )
         stream.metadata = self._metadata()
         stream.handler = member.methods[path].opener(stream)

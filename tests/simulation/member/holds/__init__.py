@@ -1,0 +1,1 @@
+"""Simulates expiry holds with whole members and announcers on several hosts."""

@@ -1,0 +1,19 @@
+"""Runs the seeded schedules that check expiry holds."""
+
+import pytest
+
+from tests.simulation.member.holds.schedule import run
+from tests.support.depth import scaled
+
+LEADER_CHANGE_SEEDS = (4, 5)
+"""In these schedules, the leader changes during a hold. The hosts return in the first, and are dead in the second."""
+
+
+@pytest.mark.parametrize("seed", range(1, scaled(32) + 1))
+def test_holds_end_and_keep_only_instances(seed):
+    outcome = run(seed)
+    assert not outcome.violation, f"seed {seed}: {outcome.violation}"
+    assert outcome.counts["ordinary_leases"]
+    if seed in LEADER_CHANGE_SEEDS:
+        assert outcome.counts["leader_changes_during_holds"]
+        assert outcome.counts["withdrawals_during_holds"]
