@@ -142,17 +142,20 @@ def test_a_short_run_passes(run):
 
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S + 10)
-def test_simulated_hosts_receive_changes_and_a_long_outage_is_counted():
+def test_simulated_hosts_receive_changes_and_only_healthy_instances_count_as_lost():
+    """Two hosts are too few for the leader to hold their instances during the outage."""
     require_namespaces()
-    require_program("iptables-restore")
+    require_program("nft")
     command = "benchmarks.cases.hosts.simulated 2 --instances=2 --processes=1 --build=. --seconds=0.5"
-    command += " --pause=0.3 --outage=5 --events idle deploy outage"
-    output = run_python("-m", *command.split(), status=1)
+    command += " --pause=0.3 --events"
+    events = ["idle", "deploy", "dead-host", "outage-3"]
+    output = run_python("-m", *command.split(), *events, status=1)
     rows = {name: cells for name, *cells in map(str.split, output.splitlines())}
-    assert {"idle", "deploy", "outage"} <= rows.keys(), output
-    deploy, outage = (dict(zip(rows["event"], rows[name], strict=True)) for name in ("deploy", "outage"))
+    assert set(events) <= rows.keys(), output
+    _, deploy, dead, outage = (dict(zip(rows["event"], rows[name], strict=True)) for name in events)
     assert int(deploy["received"]) and deploy["p50_ms"] != "inf", output
-    assert int(outage["deregistered"]) >= 4, output
+    assert dead["deregistered"] == "0" and float(dead["removal_s"]) > 0, output
+    assert int(outage["deregistered"]) >= 4 and float(outage["recovery_s"]) > 0, output
 
 
 @pytest.mark.slow

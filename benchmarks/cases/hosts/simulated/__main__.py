@@ -14,13 +14,15 @@ import shutil
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import median_high
+from typing import NamedTuple
 
 from benchmarks.cases.hosts.real.fleet import MEMBER_COUNT, Fleet
-from benchmarks.cases.hosts.real.host import POLL_S
+from benchmarks.cases.hosts.real.host import POLL_S as HOST_POLL_S
 from benchmarks.cases.hosts.simulated.census import Census
-from benchmarks.cases.hosts.simulated.events import EVENTS
+from benchmarks.cases.hosts.simulated.events import EVENTS, OUTLASTS_PRESENCE, POLL_S, Scene
 from benchmarks.cases.hosts.simulated.generator import LoadGenerator
 from benchmarks.cases.hosts.simulated.probe import Probe
 from kvstore.hosts.records import STATUSES
@@ -28,7 +30,9 @@ from kvstore.shared.instance import ROOT
 from tools.launcher.hosts import isolate, make_bridge
 
 MODULE = "benchmarks.cases.hosts.simulated"
-COLUMNS = "event deregistered absent terms samples p50_ms max_ms received members generator lag_ms".split()
+COLUMNS = (
+    "event deregistered absent recovery_s removal_s terms samples p50_ms max_ms received members generator lag_ms"
+).split()
 PROGRESS_S = 5
 LAG_LIMIT_S = 0.5
 """The lag in seconds that alone can deregister a reconnecting instance, because it equals the grace period."""
@@ -39,7 +43,17 @@ def cpu_s(pid):
 
 
 def print_row(name, *cells):
-    print(f"{name:8}", *(f"{cell:>{len(title) + 1}}" for title, cell in zip(COLUMNS[1:], cells, strict=True)))
+    print(
+        f"{name:12}", *(f"{cell:>{len(title) + 1}}" for title, cell in zip(COLUMNS[1:], cells, strict=True))
+    )
+
+
+class Result(NamedTuple):
+    """The times that an event has measured, in seconds."""
+
+    delays: Sequence[float] = ()  # from ready to routed
+    recovery_s: float | None = None
+    removal_s: float | None = None
 
 
 class Benchmark:
@@ -47,20 +61,22 @@ class Benchmark:
 
     def __init__(self, fleet, options, directory, stack):
         self._fleet, self._options = fleet, options
-        self._instances, self._statuses = (Census(fleet.client, root, stack) for root in (ROOT, STATUSES))
+        self._dead = set()
+        self._instances = Census(fleet.client, ROOT, self._dead, stack)
+        self._statuses = Census(fleet.client, STATUSES, self._dead, stack)
         self._probe = Probe(fleet, stack)
         self._generator = LoadGenerator(fleet, options, directory, stack)
-        self.deregistered = self.absent = self.unrouted = 0
+        self.deregistered = self.absent = self.unrouted = self._expected_absent = 0
 
     async def start(self):
-        """Waits until all hosts have registered their instances, and starts their watches. Returns no delays."""
+        """Waits until all hosts have registered their instances, and starts their watches. Returns an empty Result."""
         await self._until(lambda: self._generator.total("started") == self._options.hosts)
         self._generator.start_watches()
         await self._probe.until_ready()
-        return []
+        return Result()
 
     async def run_event(self, name):
-        """Runs an event, and returns the delays from ready to routed."""
+        """Runs an event, and returns its Result."""
         seconds = self._options.seconds
         leader, _ = await self._fleet.leader()
         pid = (await leader.part("member"))["pid"]
@@ -68,30 +84,56 @@ class Benchmark:
             before_s = cpu_s(pid)
             await asyncio.sleep(seconds)
             print(f"  the idle leader uses {(cpu_s(pid) - before_s) / seconds:.1%} of a core")
-            return []
-        probing = self._probe.measure(seconds, self._options.pause)
-        return (await asyncio.gather(probing, EVENTS[name](pid, self._options)))[0]
+            return Result()
+        pids = [(await host.part("member"))["pid"] for host in self._fleet.members]
+        probing = asyncio.create_task(self._probe.measure(seconds, self._options.pause))
+        try:
+            removal_s = await EVENTS[name](Scene(self._options, pid, pids, self._instances, self._dead))
+            recovery_s = await self._recovery_s(probing)
+            return Result(probing.result(), recovery_s, removal_s)
+        finally:
+            probing.cancel()
+
+    async def _recovery_s(self, probing):
+        """Waits until the fleet has recovered and the task `probing` is done. Returns the seconds until the fleet
+        recovered for the last time. Stored instances alone prove nothing, because the leader may be holding them."""
+        started_at = broken_at = time.monotonic()
+
+        def is_over():
+            nonlocal broken_at
+            if self._is_complete() and self._generator.answered_at_s() > started_at:
+                return probing.done()
+            broken_at = time.monotonic()
+            return False
+
+        await self._until(is_over)
+        return broken_at - started_at
 
     async def measure(self, name, action):
-        """Awaits an action that returns routing delays, waits until the fleet has recovered, and prints a row."""
+        """Awaits an action that returns a Result, waits until the fleet has recovered, and prints a row."""
         _, first = await self._fleet.leader()
         started_at, before = time.monotonic(), self._counters()
-        delays = await action
+        delays, *times_s = await action
         await self._until(self._is_complete)
         for host in self._fleet.members:  # Otherwise, the next event could take away the quorum.
             while (await host.part("member"))["state"] != "ready":  # noqa: ASYNC110 - there is no event
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(HOST_POLL_S)
         seconds = time.monotonic() - started_at
         received, *used_s = (new - old for new, old in zip(self._counters(), before))
         lag_s = self._generator.lag_s(started_at)
         _, last = await self._fleet.leader()
         deregistered = await self._instances.deletions(last.revision) - self.deregistered
-        absent = await self._statuses.deletions(last.revision) - self.absent
+        absent = await self._statuses.deletions(last.revision) - self.absent - self._expected_absent
         self.deregistered += deregistered
-        self.absent += absent
+        if name in OUTLASTS_PRESENCE:
+            self._expected_absent += absent
+        else:
+            self.absent += absent
+        self._dead.clear()
         self.unrouted += delays.count(math.inf)
         print_row(
-            *(name, deregistered, absent, last.raft_term - first.raft_term, len(delays)),
+            *(name, deregistered, absent, *("-" if each is None else f"{each:.1f}" for each in times_s)),
+            *(last.raft_term - first.raft_term, len(delays)),
             *(f"{1000 * pick(delays):.1f}" if delays else "-" for pick in (median_high, max)),
             *(received, *(f"{each / seconds:.0%}" for each in used_s), round(1000 * lag_s)),
         )
@@ -117,7 +159,7 @@ class Benchmark:
         printed_at = time.monotonic()
         while not condition():
             await asyncio.sleep(POLL_S)
-            if time.monotonic() > printed_at + PROGRESS_S:
+            if time.monotonic() > printed_at + PROGRESS_S and not self._is_complete():
                 print(
                     "  waiting with {} instances, {} hosts and {} watches;".format(*self._counts()),
                     f"{self._instances.deleted} deregistered so far; lag {self._generator.lag_s(printed_at):.2f} s",
@@ -155,7 +197,6 @@ def parse_options():
     add("--events", nargs="+", choices=EVENTS, default=list(EVENTS), help="what follows the start")
     add("--build", type=Path, default="build/compiled", help="directory with the package kvstore to measure")
     add("--seconds", type=float, default=14, help="seconds per event, which should exceed the instances' TTL")
-    add("--outage", type=float, default=0.8, help="seconds for which the event `outage` drops all packets")
     add("--pause", type=float, default=1, help="seconds between two changes that all hosts receive")
     add(
         "--timeout", type=float, default=240, help="seconds for the start, and for the recovery from an event"

@@ -8,10 +8,13 @@ from kvstore.client import ClientError
 
 
 class Census:
-    """Watches the simulated hosts' keys below `root`, from the first revision. `stack` stops the watch."""
+    """Watches the simulated hosts' keys below `root`, from the first revision. `stack` stops the watch.
 
-    def __init__(self, client, root, stack):
-        self.keys, self.deleted, self._revision = set(), 0, 0
+    `keys` maps each stored key to the number of its host. Deletions are not counted while that number is in `dead`.
+    """
+
+    def __init__(self, client, root, dead, stack):
+        self.keys, self.deleted, self._revision, self._dead = {}, 0, 0, dead
         self._watch = client.watch(root + NAME, prefix=True, start_revision=1)
         self._task = asyncio.create_task(self._follow())
         stack.callback(self._task.cancel)
@@ -30,8 +33,7 @@ class Census:
         async for batch in self._watch:
             for event in batch.events:
                 if event.type == "PUT":
-                    self.keys.add(event.kv.key)
-                else:
-                    self.keys.discard(event.kv.key)
+                    self.keys[event.kv.key] = int(event.kv.key.rpartition(b"-")[2])
+                elif self.keys.pop(event.kv.key) not in self._dead:
                     self.deleted += 1
             self._revision = batch.revision

@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 from benchmarks.cases.hosts.simulated import worker
+from tools.launcher.hosts import CLIENT_ADDRESS, run_shell
 from tools.launcher.process import Process, ProgramFailed
 
 SOURCE = Path(__file__).parents[4]
@@ -20,6 +21,9 @@ class LoadGenerator:
         certs = str(fleet.members[0].path / "identity/admin")
         environment = fleet.environment | {"PYTHONPATH": f"{fleet.environment['PYTHONPATH']}:{SOURCE}"}
         settings = {"env": environment, "start_new_session": True}  # The kernel shares CPU time by session.
+        run_shell(f"ip route add local {worker.NETWORK} dev lo")
+        for host in fleet.members:
+            host.shell(f"ip route add {worker.NETWORK} via {CLIENT_ADDRESS}")
         self.processes = []
         for first in range(options.processes):
             name, numbers = f"worker{first}", list(range(first, options.hosts, options.processes))
@@ -35,7 +39,14 @@ class LoadGenerator:
 
     def total(self, field):
         """Returns the sum of a field of the workers' latest reports. Raises ProgramFailed."""
-        return sum(getattr(next(_reports(process), worker.Report()), field) for process in self.processes)
+        return sum(getattr(report, field) for report in self._latest_reports())
+
+    def answered_at_s(self):
+        """Returns the monotonic time since which every announcer has received a response. Raises ProgramFailed."""
+        return min(report.answered_at_s for report in self._latest_reports())
+
+    def _latest_reports(self):
+        return [next(_reports(process), worker.Report()) for process in self.processes]
 
     def lag_s(self, since_s):
         """Returns the longest lag of a worker since a monotonic time, including a stall that has not ended yet."""

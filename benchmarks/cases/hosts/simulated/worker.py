@@ -15,10 +15,12 @@ import sys
 import time
 from contextvars import ContextVar
 from dataclasses import astuple, dataclass
+from ipaddress import IPv4Network
 
 import uvloop
 
 from kvstore.client import Client, ClientError
+from kvstore.client.transport import dial
 from kvstore.hosts.records import HostStatus
 from kvstore.services.readiness import streamed
 from kvstore.services.readiness.registration import Registration
@@ -39,6 +41,9 @@ REPORT_S = 0.1
 RENEWAL_PHASE = ContextVar("RENEWAL_PHASE")
 """The phase of a host's renewals. With the product's one phase per process, hundreds of hosts would renew together,
 which costs the members less than a real fleet does."""
+NETWORK = IPv4Network("10.78.0.0/16")
+"""The source addresses of the simulated hosts. The members tell hosts apart by these addresses."""
+SOURCE_ADDRESS = ContextVar("SOURCE_ADDRESS")
 
 
 @dataclass
@@ -50,6 +55,30 @@ class Report:
     started: int = 0  # hosts that have registered all their instances
     watching: int = 0  # hosts whose watch is connected
     events: int = 0  # watch events that the hosts have received so far
+    answered_at_s: float = 0.0  # every announcer has received a response since this time
+
+
+def source_address(number):
+    """Returns the IP address from which a simulated host connects."""
+    return str(NETWORK[number + 1])
+
+
+def instrument():
+    """Gives each host its own source address and renewal phase. Returns a dictionary that always has the time of the
+    latest response to each announcer."""
+    keep_alive, receive, answered_at_s = dial.keep_alive, streamed.StreamRegistration._receive, {}
+
+    def bind_and_keep_alive(sock):
+        sock.bind((SOURCE_ADDRESS.get(), 0))
+        keep_alive(sock)
+
+    def record_and_receive(registration, response):
+        answered_at_s[registration] = time.monotonic()
+        receive(registration, response)
+
+    dial.keep_alive, streamed.StreamRegistration._receive = bind_and_keep_alive, record_and_receive
+    streamed.renewal_pause_s = lambda interval_s, now: renewal_pause_s(interval_s, now, RENEWAL_PHASE.get())
+    return answered_at_s
 
 
 async def stay_present(client, name):
@@ -61,7 +90,7 @@ async def stay_present(client, name):
 
 
 async def main(endpoints, certs, numbers, instance_count):
-    report, watches = Report(), []
+    report, watches, answered_at_s = Report(), [], instrument()
     starts, may_watch = asyncio.Semaphore(CONCURRENT_STARTS), asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, may_watch.set)
 
@@ -74,6 +103,7 @@ async def main(endpoints, certs, numbers, instance_count):
 
     async def run_host(number):
         RENEWAL_PHASE.set(random.Random(number).random())
+        SOURCE_ADDRESS.set(source_address(number))
         name, address = f"{NAME}{number}", f"{CLIENT_ADDRESS}:{10_000 + number}"
         services = [f"{NAME}{number // HOSTS_PER_SERVICE}-{each}" for each in range(instance_count)]
         async with starts:
@@ -97,11 +127,11 @@ async def main(endpoints, certs, numbers, instance_count):
             report.at_s = time.monotonic()
             report.lag_s = max(0, report.at_s - due_at)
             report.watching = sum(watch.is_connected for watch in watches)
+            report.answered_at_s = min(answered_at_s.values(), default=0.0)
             print(json.dumps(astuple(report)), flush=True)
 
 
 if __name__ == "__main__":
     logging.disable(logging.WARNING)  # Every instance would log every reconnection.
-    streamed.renewal_pause_s = lambda interval_s, now: renewal_pause_s(interval_s, now, RENEWAL_PHASE.get())
     gc.set_threshold(10_000, 10, 10**9)  # A full collection of hundreds of hosts would stall all of them.
     uvloop.run(main(*json.loads(sys.argv[1])))
