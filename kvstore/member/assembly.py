@@ -51,6 +51,7 @@ from kvstore.member.replication.recovery import Start
 from kvstore.member.replication.slow_leader import SlowLeader
 from kvstore.member.replication.state_comparison import StateComparison
 from kvstore.member.settings.config import Config
+from kvstore.member.state.expiry_hold import ExpiryHold
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.wal.writer import WalWriter
 from kvstore.rpc import Methods
@@ -251,6 +252,7 @@ def assemble(
         prepare_deletions=large_deletions.prepare,
         end_instance=InstanceExpiry(machine, hints, delayed_proposals).propose,
     )
+    hold_report = HoldReport(driver, peers, now=clock.now)
     lease_manager = LeaseManager(
         driver,
         machine,
@@ -260,9 +262,8 @@ def assemble(
         now=clock.now,
         call_later=clock.call_later,
         timeout_s=timeout_s,
-        hold_max_s=config.max_expiry_hold_s,
+        new_hold=lambda: ExpiryHold(config.max_expiry_hold_s, is_inherited=hold_report.was_holding),
     )
-    hold_report = HoldReport(driver, peers, now=clock.now)
     member_changes = MemberChanges(
         driver,
         machine,

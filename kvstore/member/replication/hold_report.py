@@ -27,30 +27,38 @@ class HoldReport:
         self._now = now
         self.held_count = 0
         """The number of instances that the leader keeps beyond their deadline."""
+        self.was_holding = False
+        """Whether the latest known count of any leader is above 0. Unlike `held_count`, it outlasts an election."""
         self._valid_ticks = 0
         self._held_since = math.inf  # on the leader
 
     def tick(self) -> None:
         """Publishes the leader's count. This must be called once per heartbeat interval."""
         driver = self._driver
-        count = driver.machine.lessor.hold.held_count if driver.is_leader else 0
-        was_holding = self._held_since < math.inf
-        if count and not was_holding:
-            self._held_since = self._now()
-            log.warn("holding overdue instances, because many hosts are silent or reconnecting", count=count)
-        elif was_holding and not count:
-            log.info("stopped holding overdue instances", after=f"{self._now() - self._held_since:.1f}s")
-            self._held_since = math.inf
-        if driver.is_leader and (count or self.held_count):
-            for peer in membership.peers(driver.node.conf, driver.member_id):
-                self._peers.notify(peer, PeerMessage.HELD_INSTANCES, _COUNT.pack(count))
-        if self._valid_ticks and not driver.is_leader:
+        lessor = driver.machine.lessor
+        is_leading = driver.is_leader and lessor.leading
+        count = lessor.hold.held_count if is_leading else 0
+        self._log(count)
+        if is_leading:
+            if count or self.was_holding:
+                for peer in membership.peers(driver.node.conf, driver.member_id):
+                    self._peers.notify(peer, PeerMessage.HELD_INSTANCES, _COUNT.pack(count))
+            self.held_count, self.was_holding, self._valid_ticks = count, count > 0, 0
+        elif self._valid_ticks:
             self._valid_ticks -= 1
         else:
-            self.held_count = count
+            self.held_count = 0
+
+    def _log(self, count: int) -> None:
+        if count and self._held_since == math.inf:
+            self._held_since = self._now()
+            log.warn("holding overdue instances, because many hosts are silent or reconnecting", count=count)
+        elif not count and self._held_since < math.inf:
+            log.info("stopped holding overdue instances", after=f"{self._now() - self._held_since:.1f}s")
+            self._held_since = math.inf
 
     def noticed(self, from_id: int, payload: bytes) -> None:
         """Handles the leader's count."""
         if from_id == self._driver.leader_id and len(payload) == _COUNT.size:
             (self.held_count,) = _COUNT.unpack(payload)
-            self._valid_ticks = NOTICE_VALID_TICKS
+            self.was_holding, self._valid_ticks = self.held_count > 0, NOTICE_VALID_TICKS

@@ -25,6 +25,7 @@ from kvstore.member.replication.lease_expiry import LeaseExpiry
 from kvstore.member.replication.proposals import Done
 from kvstore.member.replication.reads import ReadDone
 from kvstore.member.state.apply.applier import Outcome
+from kvstore.member.state.expiry_hold import ExpiryHold
 from kvstore.member.state.lessor import (
     CHECKPOINTS_MAX,
     CHECKPOINTS_MAX_WHILE_CLEARING,
@@ -93,9 +94,9 @@ class LeaseManager:
         now: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], object],
         timeout_s: float,
-        hold_max_s: float = 0.0,
+        new_hold: Callable[[], ExpiryHold] = ExpiryHold,
     ) -> None:
-        """`timeout_s` limits a request, and `hold_max_s` is --max-expiry-hold."""
+        """`timeout_s` limits a request, and `new_hold` is called whenever this member becomes the leader."""
         self._driver = driver
         self._machine = machine
         self._peers = requests
@@ -103,7 +104,7 @@ class LeaseManager:
         self._now = now
         self._call_later = call_later
         self._timeout_s = timeout_s
-        self._hold_max_s = hold_max_s
+        self._new_hold = new_hold
         driver.on_role.append(self._role_changed)
         machine.on_leases.append(self._start_deadlines)
         self.expiry = expiry
@@ -157,7 +158,7 @@ class LeaseManager:
 
     def _promote(self, term: int) -> Job[None]:
         while self._leading and self._driver.is_leader and self._driver.term == term:
-            if self._machine.lessor.promote(self.clock.now(), self._hold_max_s):
+            if self._machine.lessor.promote(self.clock.now(), self._new_hold):
                 self._deadlines_term = term
                 self._start_deadlines()
                 return

@@ -67,9 +67,11 @@ class _Instance:
 
 
 class ExpiryHold:
-    """Decides for how long an overdue instance stays. `max_s` is the most seconds beyond its deadline."""
+    """Decides for how long an overdue instance stays. `max_s` is the most seconds beyond its deadline.
+    `is_inherited` says that the previous leader was holding instances."""
 
-    def __init__(self, max_s: float) -> None:
+    def __init__(self, max_s: float = 0.0, *, is_inherited: bool = False) -> None:
+        self.is_inherited = is_inherited and max_s > 0
         self._max_s = max_s
         self._instances: dict[int, _Instance] = {}  # by lease ID
         self._hosts: dict[int, _Host] = {}
@@ -100,6 +102,11 @@ class ExpiryHold:
             if now >= host.returned_at + HOST_RETURN_INTERVAL_S:
                 host.returned_at = now
                 self._held_until = min(max(self._held_until, now) + PER_HOST_S, now + AHEAD_S)
+
+    def inherit(self, lease_id: int, session: int, ttl_ms: int, now: float) -> None:
+        """Keeps holding an instance whose stream may have closed because of the silence that caused the hold."""
+        self.heard(lease_id, session, ttl_ms, now)
+        self._limits[lease_id] = now + ttl_ms / 1000 + self._max_s
 
     def _track(self, lease_id: int, session: int, ttl_ms: int) -> _Instance:
         host = self._hosts.get(host_of(session)) or _Host()

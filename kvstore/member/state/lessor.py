@@ -104,7 +104,7 @@ class Lessor:
         self._ids_to_promote: list[int] | None = None
         """While this member is being promoted: the IDs of the leases that have no deadline yet."""
         self._checkpoints = LeaseCheckpoints(self._leases.get)
-        self.hold = ExpiryHold(0.0)  # empty unless this member is the leader
+        self.hold = ExpiryHold()  # empty unless this member is the leader
 
     # Replicated
 
@@ -194,23 +194,26 @@ class Lessor:
 
     # The leader's clock
 
-    def promote(self, now: float, hold_max_s: float = 0.0) -> bool:
+    def promote(self, now: float, new_hold: Callable[[], ExpiryHold] = ExpiryHold) -> bool:
         """Starts the lease timers after this member has become leader, using the last known remaining times. One call
-        handles a limited number of leases, and returns False if it must be called again for the rest. `hold_max_s` is
-        the most seconds by which a hold may postpone the expiry of an instance."""
+        handles a limited number of leases, and returns False if it must be called again for the rest."""
         if self._ids_to_promote is None:
             self.demote()
-            self._ids_to_promote, self.hold = list(self._leases), ExpiryHold(hold_max_s)
+            self._ids_to_promote, self.hold = list(self._leases), new_hold()
         batch = self._ids_to_promote[-self._budget.items :]
         del self._ids_to_promote[-self._budget.items :]
         for lease in filter(None, map(self._leases.get, batch)):
             left_s = (
                 min(lease.lifetime_s, lease.remaining_ms / 1000) if lease.remaining_ms else lease.lifetime_s
             )
+            if lease.grace_ms and self.hold.is_inherited:
+                left_s = lease.ttl_ms / 1000  # This leader needs most of a TTL to notice a silence.
+                self.hold.inherit(lease.id, lease.session, lease.ttl_ms, now)
+            else:
+                self._inform_hold(lease, now)
             lease.deadline = lease.heap_due_at = now + left_s
             lease.checkpoint_ms, lease.renewed = lease.remaining_ms, not lease.remaining_ms
             lease.pending_clears, lease.checkpoint_at = 0, None
-            self._inform_hold(lease, now)
             self._checkpoints.schedule(lease)
             heapq.heappush(self._heap, (lease.heap_due_at, lease.id))
         if self._ids_to_promote:
@@ -223,7 +226,7 @@ class Lessor:
         self.leading, self._ids_to_promote = False, None
         self._scheduler.free([self._heap, self._checkpoints.heap])
         self._heap, self._checkpoints.heap = [], []
-        self.unscheduled, self.hold = [], ExpiryHold(0.0)
+        self.unscheduled, self.hold = [], ExpiryHold()
 
     def discard(self) -> None:
         """Frees the leases, after a snapshot has replaced them."""

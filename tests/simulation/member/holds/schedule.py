@@ -125,9 +125,7 @@ class HoldSchedule(Schedule):
         self._grant_leases()
         if others and random.random() < 0.3:
             self._reconnect_continually(others[-1])
-        # A new leader gives an instance with a closed stream only its grace period, which may end before the hosts are
-        # late again. Such an instance does not survive an outage with a leader change.
-        if is_mass_silence and random.random() < 0.3 and not (returning and self._leader_changes):
+        if is_mass_silence and random.random() < 0.3:
             for announcer in random.sample(announcers, 2):
                 self.simulator.schedule(random.uniform(0.7, 1.0) * self._ttl_s, announcer.break_stream)
 
