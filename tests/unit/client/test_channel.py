@@ -553,3 +553,18 @@ def test_stream_of_a_closed_loop_is_dropped_silently():
 def test_a_write_that_a_new_member_rejects_is_sent_to_another_member():
     error = from_status(NoDataYet.status, NoDataYet.text, write=True)
     assert isinstance(error, NotProposed) and repeatable(error, write=True)
+
+
+async def test_a_timeout_lengthens_the_next_handshake():
+    """A member with a queue of handshakes serves no client that keeps dialing again."""
+
+    async def answers_late(peer):
+        await asyncio.sleep(0.5)
+        await answers(peer)
+
+    async with (
+        serving(answers_late, answers_late, answers_late) as running,
+        Client(running.endpoint, dial_timeout_s=0.2, timeout_s=20) as client,
+    ):
+        assert (await client.get("a")).revision == 5
+        assert running.connections == 3

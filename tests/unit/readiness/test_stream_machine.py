@@ -95,6 +95,9 @@ class World:
     def renew(self):
         self.send(self.machine.renewal_due())
 
+    def repeat(self):
+        self.send(self.machine.repeat())
+
     def serve(self):
         if not self.requests:
             return
@@ -143,6 +146,7 @@ class World:
     def run(self, step_count):
         progress = [self.connect, self.revoke, self.serve, self.deliver]
         events = [*progress * 4, self.want, self.want, self.renew, self.renew, self.fail, self.expire]
+        events.append(self.repeat)
         for _ in range(step_count):
             self.rng.choice(events)()
             self.check()
@@ -195,6 +199,18 @@ def test_stop_withdraws_the_instance_or_leaves_it_for_a_successor(linger_ms):
         else:
             assert world.announcement is machine.stored_key is machine.announced is None, f"seed {seed}"
     assert states == {State.ANNOUNCING, State.HELD, State.RENEWING, State.WITHDRAWING}
+
+
+def test_announcement_is_repeated_once_after_the_pending_response():
+    world = World(random.Random(0))
+    world.machine.want(READY)
+    for event in (world.connect, *(world.serve, world.deliver) * 2, world.renew, world.repeat, world.serve):
+        event()
+    world.deliver()
+    assert [request.announce.stream_number for request in world.requests] == [1]
+    world.serve()
+    world.deliver()
+    assert world.machine.state is State.HELD
 
 
 def announce(machine, instance, ttl_ms=TTL_MS):

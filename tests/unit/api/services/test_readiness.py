@@ -337,3 +337,32 @@ def test_shortest_ttl_that_a_member_can_afford(began, late, count, now, ttl_ms):
     for times in late:
         load.ended(*times)
     assert load.ttl_ms(count, now) == ttl_ms
+
+
+def test_overtaken_stream_is_told_to_announce_again(api):
+    """An announcement that was delayed after it was proposed takes the instance from the later stream."""
+    call = api.begin({}, ANNOUNCE, AnnounceRequest(announce=Announcement(key=b"k", lease_id=9)))
+    command = Announce.FromString(api.proposed[-1][1])
+    command.session += 2
+    api.replica.do(Kind.ANNOUNCE, command)
+    api.waiting.pop()((2, b""))
+    api.handler.message(AnnounceRequest(keep_alive=KeepAlive()).SerializeToString())
+    assert AnnounceResponse.FromString(call.sent[-1]).kind == AnnounceResponse.LOST
+
+
+@pytest.mark.parametrize(("number", "is_proposed"), [(0, True), (1, False), (2, True), (3, True)])
+def test_announcement_of_an_earlier_stream_is_rejected(api, number, is_proposed):
+    announce(api, b"s/one", stream_number=2)
+    apply_last_proposal(api)
+    announce(api, b"s/one", stream_number=number)
+    assert len(api.proposed) == 1 + is_proposed
+
+
+def test_slow_member_catches_up_before_it_announces_and_keeps_the_order_of_requests(api):
+    api.answers_reads = False
+    api.lease_manager.clock.report_delay(1.0)
+    stream = announce(api, b"s/one", stream_number=1)
+    stream.message(AnnounceRequest(withdraw=Withdraw()).SerializeToString())
+    assert not api.proposed
+    api.reads.pop()(None)
+    assert [kind for kind, _ in api.proposed] == [Kind.ANNOUNCE, Kind.ANNOUNCE_END]
