@@ -7,7 +7,7 @@ The backoff is 50 ms at first and doubles up to 1 s. A connection that the serve
 its calls in progress, and new calls use a new connection. A request is written only to a connection whose server has
 sent its settings. If there is no such connection, the request was certainly not sent.
 
-DESIGN.md lists the states and timers of a connection.
+client/DESIGN.md lists the states and timers of a connection.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Detects dead connections.
 
 When a firewall is reloaded, a VPN or NAT mapping is renewed, or a host loses power, packets are dropped silently.
-DESIGN.md lists the checks. TCP_USER_TIMEOUT would be simpler than the check of retransmissions, but it also closes
-connections to a server that is too busy to read.
+client/DESIGN.md lists the checks. TCP_USER_TIMEOUT would be simpler than the check of retransmissions, but it also
+closes connections to a server that is too busy to read.
 """
 
 from __future__ import annotations
