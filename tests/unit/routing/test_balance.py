@@ -253,3 +253,13 @@ def test_records_of_removed_instances_are_dropped():
     detector.set_instances("abcd")
     detector.reset("b")
     assert (detector.ejected_until("a"), detector.ejected_until("b")) == (NEVER, NEVER)
+
+
+def test_an_instance_on_trial_gets_one_request_per_second_unless_there_is_no_other():
+    balancer = balancer_of(instance("a"), instance("b"), instance("c"))
+    balancer.by_id["a"].next_trial_at = balancer.by_id["b"].next_trial_at = 1.0
+    for now in (1.0, 2.0):
+        assert Counter(picks(balancer, 30, now).split()) == {"a": 1, "b": 1, "c": 28}
+    assert Counter(picks(balancer, 30, 2.5, exclude=["c"]).split()).keys() == {"a", "b"}
+    balancer.set_instances([instance("a", weight=99), instance("c")])
+    assert picks(balancer, 30, 2.5).count("a") >= 10, "a changed instance is no longer on trial"

@@ -15,6 +15,10 @@ filters first. A filter that would leave no instance is skipped.
 3. In the preferred zone, if its total weight is at least ZONE_MIN_SHARE of an average zone's. Otherwise the few
    instances left in that zone would be overloaded, so all zones are used.
 
+An instance that has not accepted a connection in time is *on trial* until it responds: it is picked once per
+TRIAL_INTERVAL_S at most, unless there is no other. The store may list dead hosts for a minute, and their full share of
+requests would wait for the connect timeout after each ejection, and use up the retry budget.
+
 Standby instances, which a traffic split gives 0%, are the last resort: they are picked while all other instances refuse
 connections, and for a retry after all others have failed.
 """
@@ -33,6 +37,7 @@ from kvstore.services.routing.builtin.ejection import EjectionPolicy, OutlierDet
 from kvstore.shared.instance import Instance
 
 ZONE_MIN_SHARE: Final = 0.5
+TRIAL_INTERVAL_S: Final = 1.0
 
 
 class Algorithm(StrEnum):
@@ -47,6 +52,7 @@ class Candidate:
     instance: Instance
     in_flight_count: int = 0  # requests in progress; maintained by the caller of pick()
     is_refusing: bool = False  # whether its latest failure was a failure to connect
+    next_trial_at: float = 0.0  # when it may be picked again, or 0 unless it is on trial
 
 
 AnyCandidate = TypeVar("AnyCandidate", bound=Candidate)
@@ -102,7 +108,7 @@ class LoadBalancer(Generic[AnyCandidate]):
                 else self._make(instance)
             )
             if candidate is not previous or not _is_same(candidate.instance, instance):
-                candidate.instance = instance
+                candidate.instance, candidate.next_trial_at = instance, 0.0
                 self.outliers.reset(instance.id)
                 self.changed.append(candidate)
             self.by_id[instance.id] = candidate
@@ -193,7 +199,22 @@ class Rotation(Generic[AnyCandidate]):
             return None
         if self._balancer.algorithm is Algorithm.LEAST_REQUESTS:
             pool = _least_loaded(pool)
-        return _smooth_round_robin(pool)
+        picked = _smooth_round_robin(pool)
+        return self._limit_trials(picked, now, exclude) if picked.next_trial_at else picked
+
+    def _limit_trials(self, picked: AnyCandidate, now: float, exclude: Collection[str]) -> AnyCandidate:
+        """Returns an instance that is on trial, or another one if its next trial is not due."""
+        for tier in (self._preferred, self._healthy):
+            due = [
+                slot
+                for slot in tier
+                if slot.candidate.next_trial_at <= now and slot.instance.id not in exclude
+            ]
+            if due and picked.next_trial_at > now:
+                picked = _smooth_round_robin(due)
+        if picked.next_trial_at:
+            picked.next_trial_at = now + TRIAL_INTERVAL_S
+        return picked
 
     def has_other(self, exclude: Collection[str]) -> bool:
         """Returns whether pick() would return an instance."""

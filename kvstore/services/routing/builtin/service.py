@@ -283,7 +283,7 @@ class ServiceProxy:
 
         def on_status(status: int) -> None:
             upstream.answers[status // 100] += 1
-            upstream.is_looping = status == LOOP_DETECTED
+            upstream.is_looping, upstream.next_trial_at = status == LOOP_DETECTED, 0.0
             self._refusing = None
             if status in GATEWAY_ERRORS:
                 self._record_failure(upstream, f"status {status}", is_connected=True)
@@ -316,6 +316,8 @@ class ServiceProxy:
                 self._record_failure(upstream, f"{error.fault}: {error}", is_connected)
                 if error.fault is Fault.RESET:
                     upstream.probe_forwarder()
+                elif error.fault is Fault.CONNECT_FAILED and isinstance(error.__cause__, TimeoutError):
+                    upstream.next_trial_at = upstream.next_trial_at or time.monotonic()
             raise
         finally:
             upstream.end_request()

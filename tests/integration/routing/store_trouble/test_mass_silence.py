@@ -80,4 +80,7 @@ async def test_the_survivors_serve_requests_until_the_hold_of_dead_hosts_ends(tm
         assert "overdue" not in await hosts.kvctl("status")
     during_hold = [each for each in outcomes if each.ended_at < died_at + HOLD_S]
     assert responders(during_hold, died_at + TTL_S) == survivors
+    later = [each for each in during_hold if each.started_at > died_at + TTL_S]
+    delayed = [each for each in later if each.ended_at - each.started_at > 0.9]
+    assert len(delayed) <= dead_count * HOLD_S / 2, "a dead instance gets only single trial requests"
     assert_none_failed(outcomes)
