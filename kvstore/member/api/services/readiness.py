@@ -151,9 +151,7 @@ class AnnounceStream:
         self._ttl_ms = 0  # granted to the lease
         self._grace_ms = 0
         self._owns_instance = False  # this stream's announcement is or may be applied
-        self._queued: list[AnnounceRequest] | None = (
-            None  # the requests that wait while this member catches up
-        )
+        self._queued: list[AnnounceRequest] | None = None  # requests that wait for a read index
         self._unanswered = 0
         self._waiting_since = 0.0  # the time at which _unanswered last rose from 0
         self._ended = False
@@ -364,9 +362,8 @@ class AnnounceStream:
         self._check_permission()
         lease = self._context.machine.lessor.get(self._lease_id)
         if lease is not None and (self._key not in lease.keys or lease.session != self._session):
-            self._renewed(
-                None, None
-            )  # The key was deleted or overwritten, so the announcer must announce again.
+            # The key was deleted or overwritten, so the announcer must announce again.
+            self._renewed(None, None)
             return
         value = self._stored_value(self._key, self._lease_id) if self._needs_other_ttl() else None
         if value is None:
