@@ -71,6 +71,7 @@ class LeaseClock:
         self._delayed_until = 0.0
         self._slow_until = 0.0
         """The end of this member's last delay, including the time to recover from it."""
+        self._lagging_until = 0.0  # the same for the last lag of the event loop
         self._unreported_lag_s = 0.0
         """The last lag of the event loop, unless it was reported. A request may have waited in a socket meanwhile."""
         self._has_served_request = False  # note_request() was called since the last tick
@@ -90,8 +91,13 @@ class LeaseClock:
     @property
     def is_member_slow(self) -> bool:
         """Whether this member is slow, or was slow recently. Its clients may then switch to another member."""
+        return self._now() < self._slow_until or self.has_lagged
+
+    @property
+    def has_lagged(self) -> bool:
+        """Whether this member's event loop has just lagged, so that its state may be out of date."""
         now = self._now()
-        return now < self._slow_until or now - self._ticked_at > self._interval_s + self._tolerated_s
+        return now < self._lagging_until or now - self._ticked_at > self._interval_s + self._tolerated_s
 
     def note_request(self) -> None:
         """Records that this member has received or answered a request on which a renewal depends. If the event loop has
@@ -165,6 +171,8 @@ class LeaseClock:
 
     def _handle_lag(self, lag_s: float) -> None:
         """Reports the event loop's lag if it has delayed a request. All renewals depend on the leader."""
+        if lag_s > self._tolerated_s:
+            self._lagging_until = max(self._lagging_until, self._now() + min(lag_s, RECOVERY_S))
         has_served_request, self._has_served_request = self._has_served_request, False
         if has_served_request or self._driver.is_leader:
             self.report_delay(lag_s)

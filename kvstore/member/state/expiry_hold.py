@@ -7,7 +7,8 @@ a host returns       The hosts that are still missing may be in the same queue. 
 an instance returns  One address may stand for many hosts, behind NAT or a proxy. Its instances get PER_INSTANCE_S more.
 
 A *host* is the address from which announcers connect. An instance *returns* when it reconnects or renews late. A hold
-outlasts its cause by at most AHEAD_S. Ordinary leases are never held, because a client may be waiting for a lock.
+outlasts its cause by at most AHEAD_S. Only a mass silence holds an instance whose announcer has probably exited.
+Ordinary leases are never held, because a client may be waiting for a lock.
 """
 
 from __future__ import annotations
@@ -24,8 +25,10 @@ CHECK_INTERVAL_S: Final = 0.05
 AHEAD_S: Final = 5.0
 """The most seconds by which a hold outlasts its cause. They cover an announcer's pause between two attempts."""
 PER_HOST_S: Final = 0.1
-HOST_RETURN_INTERVAL_S: Final = 1.0
-"""A host's returns count once in this many seconds. It therefore takes ten hosts to keep up a hold."""
+RECONNECT_INTERVAL_S: Final = 1.0
+"""A host's reconnections count once in this many seconds. It therefore takes ten hosts to keep up a hold."""
+LATE_RENEWAL_INTERVAL_S: Final = 30.0
+"""A host's late renewals count once in this many seconds, because a lossy link causes them continually."""
 PER_INSTANCE_S: Final = 0.02
 LATE_MARGIN_S: Final = 0.25
 """The seconds by which a renewal may be overdue before it counts as late."""
@@ -44,7 +47,9 @@ class _Host:
     def __init__(self) -> None:
         self.instances: dict[int, _Instance] = {}  # by lease ID
         self.heard_at = -math.inf
-        self.returned_at = -math.inf  # when a return last postponed the expiry of all hosts
+        # When a reconnection and a late renewal last postponed the expiry of all hosts.
+        self.reconnected_at = -math.inf
+        self.renewed_late_at = -math.inf
         self.held_until = -math.inf
         self.late_after_s = 0.0  # the least value of all instances, or 0 if it must be computed again
 
@@ -64,6 +69,8 @@ class _Instance:
         self.host = host
         self.late_after_s = late_after_s(ttl_ms)
         self.late_at = math.inf
+        # An announcer that gave up its stream before a late renewal arrived closes that stream one TTL later.
+        self.may_close_until = -math.inf
 
 
 class ExpiryHold:
@@ -76,7 +83,8 @@ class ExpiryHold:
         self._instances: dict[int, _Instance] = {}  # by lease ID
         self._hosts: dict[int, _Host] = {}
         self._limits: dict[int, float] = {}  # for each held lease, when it expires at the latest
-        self._held_until = -math.inf
+        self._returns_until = -math.inf  # the end of the hold that returning hosts have caused
+        self._silence_until = -math.inf  # the end of the hold that a mass silence has caused
         self._silent_since = math.inf
         self._checked_at = -math.inf
 
@@ -89,19 +97,25 @@ class ExpiryHold:
         """Records that an instance was announced or renewed."""
         self._limits.pop(lease_id, None)
         instance = self._instances.get(lease_id)
-        has_returned = instance is not None and (instance.session != session or now > instance.late_at)
+        has_reconnected = instance is not None and instance.session != session
+        is_late = instance is not None and not has_reconnected and now > instance.late_at
         if instance is None or instance.session != session or instance.ttl_ms != ttl_ms:
             instance = self._track(lease_id, session, ttl_ms)
         host = instance.host
         instance.late_at, host.heard_at = now + instance.late_after_s, now
-        if has_returned:
-            # The returning instance has a full TTL anyway, so a host that dies now is not held by its own returns.
-            host.held_until = min(
-                max(host.held_until, now) + PER_INSTANCE_S, now + min(AHEAD_S, ttl_ms / 1000)
-            )
-            if now >= host.returned_at + HOST_RETURN_INTERVAL_S:
-                host.returned_at = now
-                self._held_until = min(max(self._held_until, now) + PER_HOST_S, now + AHEAD_S)
+        if not (has_reconnected or is_late):
+            return
+        # The returning instance has a full TTL anyway, so a host that dies now is not held by its own returns.
+        host.held_until = min(max(host.held_until, now) + PER_INSTANCE_S, now + min(AHEAD_S, ttl_ms / 1000))
+        if is_late:
+            instance.may_close_until = now + ttl_ms / 1000
+        if is_late and now >= host.renewed_late_at + LATE_RENEWAL_INTERVAL_S:
+            host.renewed_late_at = now
+        elif has_reconnected and now >= host.reconnected_at + RECONNECT_INTERVAL_S:
+            host.reconnected_at = now
+        else:
+            return
+        self._returns_until = min(max(self._returns_until, now) + PER_HOST_S, now + AHEAD_S)
 
     def inherit(self, lease_id: int, session: int, ttl_ms: int, now: float) -> None:
         """Keeps holding an instance whose stream may have closed because of the silence that caused the hold."""
@@ -126,10 +140,10 @@ class ExpiryHold:
                 del self._hosts[host_of(instance.session)]
 
     def disconnected(self, lease_id: int, now: float) -> None:
-        """Records that an instance's stream has closed. If the instance was not late, its announcer has probably
-        exited, and its silence says nothing about the network."""
+        """Records that an instance's stream has closed. Unless the instance was late recently, its announcer has
+        probably exited, and its silence says nothing about the network."""
         instance = self._instances.get(lease_id)
-        if instance is not None and now <= instance.late_at:
+        if instance is not None and instance.may_close_until < now <= instance.late_at:
             self._untrack(lease_id)
 
     def forget(self, lease_id: int) -> None:
@@ -148,14 +162,16 @@ class ExpiryHold:
         if late_count >= SILENT_HOSTS_MIN and 2 * late_count > len(self._hosts):
             self._silent_since = min(self._silent_since, now)
             ahead_s = min(LATE_MARGIN_S + now - self._silent_since, AHEAD_S)
-            self._held_until = max(self._held_until, now + ahead_s)
+            self._silence_until = max(self._silence_until, now + ahead_s)
         else:
             self._silent_since = math.inf
 
     def extended_deadline(self, lease_id: int, deadline: float, now: float) -> float:
         """Returns the new deadline of an overdue instance. The instance expires unless the result is after `now`."""
         instance = self._instances.get(lease_id)
-        until = self._held_until if instance is None else max(self._held_until, instance.host.held_until)
+        until = self._silence_until
+        if instance is not None:
+            until = max(until, self._returns_until, instance.host.held_until)
         limit = self._limits.pop(lease_id, deadline + self._max_s)
         if min(until, limit) <= now:
             return deadline

@@ -87,7 +87,7 @@ def test_each_outage_gets_the_full_bound():
     assert not fleet.removals()
 
 
-@pytest.mark.parametrize(("outage_s", "left_at"), [(1.1, 2.0), (3, 5.6), (20, 20 + AHEAD_S)])
+@pytest.mark.parametrize(("outage_s", "left_at"), [(1.1, 2.0), (3, 5.3), (20, 20 + AHEAD_S)])
 def test_host_that_died_in_an_outage_leaves_soon_after_it(outage_s, left_at):
     fleet = Fleet(3)
     fleet.run(outage_s)
@@ -153,6 +153,33 @@ def test_one_flaky_host_delays_no_removal_by_more_than_half_a_second():
     fleet.run(3, heard=[2])
     assert fleet.left_at[fleet.leases(1)[0]] <= 4.0
     assert fleet.left_at[fleet.leases(0)[0]] <= 5.5
+
+
+def test_a_killed_announcer_does_not_wait_for_a_wave_of_reconnections():
+    fleet = Fleet(100)
+    for host in range(1, 60):
+        fleet.connect(host)
+    fleet.kill(0)
+    fleet.run(3, heard=range(1, 100))
+    assert fleet.removals() == {0.5}
+
+
+def test_a_stream_that_closes_soon_after_a_late_renewal_waits_for_the_wave():
+    fleet = Fleet(100)
+    fleet.run(1.5, heard=range(45, 100))
+    fleet.run(0.5, heard=range(100))
+    fleet.kill(0)
+    fleet.run(2, heard=range(1, 100))
+    assert not fleet.removals()
+
+
+def test_a_lossy_minority_does_not_keep_up_a_hold():
+    fleet = Fleet(200)
+    for round_number in range(10):
+        alive = range(200 if round_number < 5 else 199)
+        fleet.run(1.3, heard=alive[80:])
+        fleet.run(0.2, heard=alive)
+    assert fleet.removals() == {9.5}
 
 
 def test_a_deployment_delays_no_removal():

@@ -176,7 +176,7 @@ class AnnounceStream:
             return
         if self._queued is not None:
             self._queued.append(request)
-        elif self._lease_manager.clock.is_member_slow and self._may_overwrite(request):
+        elif self._lease_manager.clock.has_lagged and self._may_overwrite(request):
             self._serve_when_caught_up(request)
         else:
             self._serve(request)

@@ -358,9 +358,9 @@ def test_announcement_of_an_earlier_stream_is_rejected(api, number, is_proposed)
     assert len(api.proposed) == 1 + is_proposed
 
 
-def test_slow_member_catches_up_before_it_announces_and_keeps_the_order_of_requests(api):
+def test_stalled_member_catches_up_before_it_announces_and_keeps_the_order_of_requests(api):
     api.answers_reads = False
-    api.lease_manager.clock.report_delay(1.0)
+    api.lease_manager.clock.tick(late_s=1.0)
     stream = announce(api, b"s/one", stream_number=1)
     stream.message(AnnounceRequest(withdraw=Withdraw()).SerializeToString())
     assert not api.proposed
