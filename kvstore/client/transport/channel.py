@@ -21,7 +21,7 @@ from kvstore.client.rpc.calls import Call, CallListener
 from kvstore.client.rpc.settings import Settings
 from kvstore.client.tls import TlsContext
 from kvstore.client.transport.connection import Address, Connection
-from kvstore.client.transport.dial import DialFailed, dial
+from kvstore.client.transport.dial import DialFailed, Make, dial
 from kvstore.client.transport.heads import Heads, Metadata
 from kvstore.client.transport.replies import Delivery, Ending
 from kvstore.rpc import Status
@@ -29,8 +29,8 @@ from kvstore.shared.backoff import Backoff
 
 BACKOFF_FIRST_S = 0.05
 BACKOFF_LONGEST_S = 1.0
-DIAL_PATIENCE_MAX = 4
-"""Each dial that times out doubles the time for the next handshake, up to this multiple of the dial timeout."""
+SLOW_DIAL_FACTOR = 4
+"""The multiple of the dial timeout for which a handshake may continue alongside newer attempts."""
 CLOSED = "the client was closed"
 _LOST = DialFailed("the connection was lost")
 
@@ -69,11 +69,11 @@ class Channel:
         self._connection: Connection | None = None
         self._connections: set[Connection] = set()  # the current connection and those that are draining
         self._dialing: asyncio.Task[None] | None = None
+        self._slow_dial: asyncio.Task[None] | None = None  # a handshake that continues after its timeout
         self._failure: DialFailed | None = None
         self._failed_address: Address | None = None  # the next dial tries it last
         self._backoff = Backoff(BACKOFF_FIRST_S, BACKOFF_LONGEST_S)
         self._backoff_until = 0.0
-        self._dial_patience = 1
         self._closed = False
         self._heads = Heads(endpoint, secure=tls is not None)
 
@@ -118,30 +118,50 @@ class Channel:
             self._dialing = asyncio.create_task(self._dial(), name=f"dial {self._endpoint.name}")
 
     async def _dial(self) -> None:
-        limit_s, clock = self._settings.dial_timeout_s, asyncio.get_running_loop().time
-        deadline = clock() + limit_s
+        """Makes one attempt. After the dial timeout, one handshake may continue, because the server may have a queue of
+        them. Newer attempts still start, because a load balancer may lead them to a better server."""
+        limit_s, is_accepted = self._settings.dial_timeout_s, False
 
         def start_handshake() -> Connection:
-            # The server may have a queue of handshakes, and dialing again would waste its work on this one.
-            if self._dial_patience > 1 and not timeout.expired():
-                timeout.reschedule(deadline + (self._dial_patience - 1) * limit_s)
+            nonlocal is_accepted
+            is_accepted = True
             return self._new_connection()
 
+        attempts = [asyncio.create_task(self._attempt(start_handshake), name=f"dial {self._endpoint.name}")]
+        if self._slow_dial is not None and not self._slow_dial.done():
+            attempts.insert(0, self._slow_dial)
+        self._slow_dial = None
         try:
-            async with asyncio.timeout_at(deadline) as timeout:
+            done, _ = await asyncio.wait(attempts, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
+            for attempt in done:
+                attempts.remove(attempt)
+                attempt.result()
+            if not done:
+                self._failed(self._timeout_failure(limit_s))
+            if self._failure is not None and attempts and (is_accepted or len(attempts) > 1):
+                self._slow_dial = attempts.pop(0)
+        finally:
+            for attempt in attempts:
+                attempt.cancel()
+            try:
+                await asyncio.gather(*attempts, return_exceptions=True)
+            finally:
+                self._dialing = None
+
+    async def _attempt(self, make: Make) -> None:
+        limit_s = self._settings.dial_timeout_s
+        try:
+            async with asyncio.timeout(SLOW_DIAL_FACTOR * limit_s):
                 context = None if self._tls is None else self._tls.current()
-                connection = await dial(self._endpoint, context, start_handshake, last=self._failed_address)
+                connection = await dial(self._endpoint, context, make, last=self._failed_address)
         except TimeoutError:
-            self._dial_patience = min(2 * self._dial_patience, DIAL_PATIENCE_MAX)
             self._failed(self._timeout_failure(limit_s))
         except DialFailed as error:
             self._failed(error)
         else:
-            self._failure, self._dial_patience = None, 1
+            self._failure = None
             self._backoff.reset()
             self._use(connection, context)
-        finally:
-            self._dialing = None
 
     def _use(self, connection: Connection, context: ssl.SSLContext | None) -> None:
         """Makes a new connection the current one, unless the connection that it should replace has responded."""
@@ -221,16 +241,16 @@ class Channel:
     def retire(self) -> None:
         """Closes the channel without waiting. RPCs in progress continue."""
         self._closed = True
-        if self._dialing is not None:
-            self._dialing.cancel()
+        for task in filter(None, (self._dialing, self._slow_dial)):
+            task.cancel()
         for connection in list(self._connections):
             connection.retire()
 
     async def close(self) -> None:
         self._closed = True
-        if self._dialing is not None:
-            self._dialing.cancel()
-            await asyncio.wait((self._dialing,))
+        for task in filter(None, (self._dialing, self._slow_dial)):
+            task.cancel()
+            await asyncio.wait((task,))
         self._connection = None
         closing = [connection.close(CLOSED) for connection in list(self._connections)]
         await asyncio.gather(*closing)

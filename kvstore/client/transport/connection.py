@@ -20,7 +20,7 @@ from typing import cast
 
 from kvstore.client.rpc.calls import Call, CallListener
 from kvstore.client.transport.http2 import Http2
-from kvstore.client.transport.liveness import Liveness, keep_alive
+from kvstore.client.transport.liveness import Liveness
 from kvstore.transport.wire.frames import ConnectionFault
 
 _PING = b"kvclient"  # the payload of a PING frame, which must have 8 bytes
@@ -275,11 +275,15 @@ class Connection(asyncio.Protocol):
         self._close_timer = self._loop.call_later(CLOSE_TIMEOUT_S, _abort, self._transport)
 
     def reserve(self, limit_s: float) -> None:
-        """Makes abort() park the connection for `limit_s`. TCP keepalive must not close it sooner either."""
-        if limit_s > self._park_s:
-            self._park_s = limit_s
-            if self.socket is not None and self._transport is not None and not self._transport.is_closing():
-                keep_alive(self.socket, limit_s)
+        """Makes abort() park the connection for `limit_s`."""
+        if (
+            not self._park_s
+            and self.socket is not None
+            and self._transport is not None
+            and not self._transport.is_closing()
+        ):
+            self.liveness.take_over_keepalive(self.socket)
+        self._park_s = max(self._park_s, limit_s)
 
     def give_up(self, why: str) -> None:
         """Leaves a silent connection. Its RPCs may still complete, unless announcers need to move immediately."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import socket
 import sys
 from collections.abc import Callable
@@ -21,7 +20,7 @@ _LAST_READ_S = 0.001
 _TCP_KEEPALIVE = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}  # seconds, seconds, probes
 """The kernel sends and answers these probes, so 10,000 idle clients cost a member's host only a few percent of a
 core."""
-_KEEPIDLE_MAX_S = 32767
+_KEEPCNT_MAX = 127
 
 # The positions of fields in struct tcp_info (linux/tcp.h).
 _TCPI_RETRANSMITS = 2
@@ -71,6 +70,7 @@ class Liveness:
         self._retransmits_evenly = retransmits_evenly
         self._heard_at = loop.time()
         self._waiting_since = 0.0
+        self._checks_keepalive = False
         self._ack_timer: asyncio.TimerHandle | None = None
         self._silence_timer: asyncio.TimerHandle | None = None
         self._response: asyncio.Future[None] | None = None
@@ -96,6 +96,14 @@ class Liveness:
         self._waiting_since = self._loop.time()
         self._watch_silence()
 
+    def take_over_keepalive(self, sock: socket.socket) -> None:
+        """Makes a failure of TCP keepalive call abort(), because the kernel would reset the connection instead."""
+        if sys.platform == "linux":
+            with contextlib.suppress(OSError):  # A Unix socket has no keepalive.
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _KEEPCNT_MAX)
+                self._checks_keepalive = True
+                self.sent()
+
     @property
     def is_silent(self) -> bool:
         """Whether the server has sent nothing since a call of proven()."""
@@ -118,9 +126,12 @@ class Liveness:
     def _check_acknowledged(self) -> None:
         self._ack_timer = None
         retransmits, unacknowledged = _retransmission_state(self._connection.socket, self._retransmits_evenly)
-        if retransmits >= RETRANSMITS_MAX:
-            self._connection.abort("the connection was lost: sent data is not acknowledged")
-        elif unacknowledged:
+        # Without pending data, the count is of keepalive probes, the latest of which may still be answered.
+        if retransmits >= (RETRANSMITS_MAX if unacknowledged else _TCP_KEEPALIVE["TCP_KEEPCNT"] + 1):
+            self._connection.abort(
+                f"the connection was lost: {'sent data' if unacknowledged else 'TCP keepalive'} is not acknowledged"
+            )
+        elif unacknowledged or self._checks_keepalive:
             self.sent()
 
     def _watch_silence(self) -> None:
@@ -172,7 +183,7 @@ def _retransmission_state(sock: Socket | None, retransmits_evenly: bool = False)
     retransmits, probes = info[_TCPI_RETRANSMITS], info[_TCPI_PROBES]
     if retransmits_evenly and not info[_TCPI_BACKOFF]:
         retransmits = (retransmits + 1).bit_length() - 1  # the number that backoff allows in the same time
-    return max(retransmits, probes), any(info[_TCPI_UNACKED] + info[_TCPI_NOTSENT_BYTES]) or probes > 0
+    return max(retransmits, probes), any(info[_TCPI_UNACKED] + info[_TCPI_NOTSENT_BYTES])
 
 
 def _tcp_info(sock: Socket | None) -> bytes:
@@ -183,13 +194,10 @@ def _tcp_info(sock: Socket | None) -> bytes:
     return b""
 
 
-def keep_alive(sock: socket.socket, silence_s: float = 0.0) -> None:
-    """Enables TCP keepalive, which also keeps NAT mappings from expiring. The kernel closes the connection after 3 s of
-    silence, or after `silence_s` if that is longer."""
+def keep_alive(sock: socket.socket) -> None:
+    """Enables TCP keepalive, which also keeps NAT mappings from expiring."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    idle_s = math.ceil(silence_s) - _TCP_KEEPALIVE["TCP_KEEPINTVL"] * _TCP_KEEPALIVE["TCP_KEEPCNT"]
-    idle_s = min(max(idle_s, _TCP_KEEPALIVE["TCP_KEEPIDLE"]), _KEEPIDLE_MAX_S)
-    for name, value in (_TCP_KEEPALIVE | {"TCP_KEEPIDLE": idle_s}).items():
+    for name, value in _TCP_KEEPALIVE.items():
         if hasattr(socket, name):
             with contextlib.suppress(OSError):  # Python may know an option that the system lacks, as on Wine.
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -185,9 +185,9 @@ class StreamRegistration:
 
         async def renew_elsewhere() -> None:
             others = [endpoint for endpoint in self._caller.order() if endpoint != stream.endpoint]
-            working = None
-            if machine.state in (State.RENEWING, State.ANNOUNCING):
-                working = await renew_at_any(self._caller, machine.lease_id, others, 2 * late_s)
+            # A withdrawal must not prolong the lease. The response for lease 0 also shows that a member works.
+            lease_id = machine.lease_id if machine.state in (State.RENEWING, State.ANNOUNCING) else 0
+            working = await renew_at_any(self._caller, lease_id, others, 2 * late_s)
             await asyncio.sleep(late_s)
             if working is not None:
                 choice.answered(working)

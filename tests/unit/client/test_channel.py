@@ -44,6 +44,7 @@ from tests.unit.client.wire import REQUEST, Recorder, setting
 from tests.unit.wire.fake_loop import FakeTransport
 from tests.unit.wire.peer import framed
 from tools.launcher.ports import free_ports
+from tools.launcher.waiting import until
 
 
 def client_of(endpoint, **options):
@@ -555,16 +556,33 @@ def test_a_write_that_a_new_member_rejects_is_sent_to_another_member():
     assert isinstance(error, NotProposed) and repeatable(error, write=True)
 
 
-async def test_a_timeout_lengthens_the_next_handshake():
-    """A member with a queue of handshakes serves no client that keeps dialing again."""
+async def test_a_handshake_continues_after_its_timeout():
+    """A member with a queue of handshakes serves no client that keeps starting again."""
 
     async def answers_late(peer):
         await asyncio.sleep(0.5)
         await answers(peer)
 
     async with (
-        serving(answers_late, answers_late, answers_late) as running,
+        serving(answers_late) as running,
         Client(running.endpoint, dial_timeout_s=0.2, timeout_s=20) as client,
     ):
         assert (await client.get("a")).revision == 5
-        assert running.connections == 3
+        await until(lambda: running.open_connections == 1, "the newer attempts to end")
+
+
+async def test_a_hung_handshake_does_not_delay_the_next_attempts():
+    """A load balancer accepts connections for a hung member, and may send the next one to another member."""
+    open_counts = []
+
+    async def hangs(peer):
+        open_counts.append(running.open_connections)
+        await peer.reader.read()
+
+    async with (
+        serving(hangs, hangs, hangs, answers) as running,
+        Client(running.endpoint, dial_timeout_s=0.4, timeout_s=20) as client,
+    ):
+        assert (await client.get("a")).revision == 5
+        await until(lambda: running.open_connections == 1, "the hung attempt to end")
+    assert open_counts == [1, 2, 2]

@@ -27,7 +27,7 @@ class FakeConnection:
         self.pings: list[float] = []
         self.end: tuple[float, str] | None = None
         self.is_busy = False
-        self.retransmits, self.probes, self.unacknowledged = 0, 0, 0
+        self.retransmits, self.probes, self.unacknowledged, self.unsent = 0, 0, 0, 0
         loop = cast(asyncio.AbstractEventLoop, self.loop)
         self.liveness = Liveness(loop, self, ping_after_s=10.0, answer_within_s=5.0)
 
@@ -39,6 +39,7 @@ class FakeConnection:
         # Build Linux's struct tcp_info.
         info = bytearray(size)
         info[2], info[3], info[24] = self.retransmits, self.probes, self.unacknowledged
+        info[144] = self.unsent
         return bytes(info)
 
     def ping(self) -> None:
@@ -55,7 +56,7 @@ def test_unacknowledged_data_ends_the_connection(sign: str) -> None:
     """A host that has lost its address cannot send, so no data is unacknowledged, but TCP's probes go unanswered."""
     connection = FakeConnection()
     connection.liveness.sent()
-    connection.unacknowledged = int(sign == "retransmits")
+    connection.unacknowledged, connection.unsent = sign == "retransmits", sign == "probes"
     setattr(connection, sign, 1)
     connection.loop.run(0.9)
     assert connection.end is None, "the acknowledgement may still arrive"
@@ -72,6 +73,19 @@ def test_a_server_that_is_slow_keeps_its_connection() -> None:
     connection.liveness.sent()
     connection.loop.run(9.9)
     assert (connection.end, connection.pings) == (None, []), "the server's host has acknowledged the request"
+
+
+def test_failed_keepalive_aborts_a_connection_that_the_kernel_must_not_reset() -> None:
+    connection = FakeConnection()
+    with socket.socket() as sock:
+        connection.liveness.take_over_keepalive(sock)
+        assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT) > 100
+    for connection.probes in (0, 1, 2, 0, 1, 2):
+        connection.loop.run(1)
+    assert connection.end is None
+    connection.probes = 3
+    connection.loop.run(0.5)
+    assert connection.end is not None
 
 
 def test_an_idle_connection_costs_nothing() -> None:

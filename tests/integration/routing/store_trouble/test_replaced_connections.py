@@ -163,6 +163,18 @@ async def test_an_announcement_that_the_network_delays_never_overwrites_a_newer_
         assert await weights(observer, instance) == [*dict.fromkeys([1, newer_weight])]
 
 
+async def test_a_withdrawal_leaves_a_frozen_member(cluster, instance):
+    frozen = next(member for member in cluster.members if member is not cluster.leader())
+    async with announcer([frozen.endpoint, cluster.leader().endpoint], instance) as registration:
+        revoke = registration._revoke = AsyncMock(wraps=registration._revoke)
+        frozen.pause()
+        try:
+            registration.hold(None)
+            await until(lambda: revoke.called, "the revocation at the other member", timeout_s=TTL_S)
+        finally:
+            frozen.resume()
+
+
 async def test_an_announcement_at_a_frozen_member_never_overwrites_a_newer_one(cluster, observer, instance):
     frozen = next(member for member in cluster.members if member is not cluster.leader())
     async with announcer([frozen.endpoint, cluster.leader().endpoint], instance) as registration:
