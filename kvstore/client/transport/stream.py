@@ -120,7 +120,7 @@ class Stream(Generic[Request, Response]):
     def give_up_if_silent(self) -> None:
         """Gives up the connection if nothing has arrived since the call of replace_if_silent()."""
         if self._connection.liveness.is_silent:
-            self._connection.give_up(f"{self.endpoint.name} is unresponsive, and another member responds")
+            self._connection.give_up(f"{self.endpoint.name} is unresponsive")
 
     async def ping_or_abort(self, timeout_s: float) -> None:
         """Pings the server. If nothing arrives within `timeout_s`, aborts the connection and all of its RPCs."""

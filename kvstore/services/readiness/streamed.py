@@ -170,6 +170,7 @@ class StreamRegistration:
         failover_task = asyncio.create_task(self._fail_over(stream, late_s), name="failover")
         try:
             if not await stream.wait(timeout_s):
+                stream.give_up_if_silent()
                 raise RequestTimeout(f"{stream.endpoint.name} does not respond in time")
         finally:
             failover_task.cancel()

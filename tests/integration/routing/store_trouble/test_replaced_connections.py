@@ -26,7 +26,7 @@ class Balancer:
 
     def __init__(self, target):
         self._host, _, self._port = target.rpartition("/")[2].rpartition(":")
-        self.links, self.endpoint = [], ""
+        self.links, self.endpoint, self.accepts_stalled = [], "", False
 
     def stall(self):
         for link in self.links:
@@ -38,7 +38,8 @@ class Balancer:
 
     async def serve(self, reader, writer):
         self.links.append(is_open := asyncio.Event())
-        is_open.set()
+        if not self.accepts_stalled:
+            is_open.set()
 
         async def copy(source, target):
             with contextlib.closing(target), contextlib.suppress(ConnectionError):
@@ -120,6 +121,17 @@ async def test_a_lock_and_an_instance_survive_a_dead_member_behind_a_balancer(
             await asyncio.sleep(2 * TTL_S)
             assert not lock.is_lost
             assert await weights(observer, instance) == [1]
+
+
+async def test_an_announcer_does_not_open_its_next_stream_on_a_silent_connection(balancer, instance):
+    async with announcer(balancer.endpoint, instance) as registration:
+        connection = registration._stream._connection
+        balancer.accepts_stalled = True
+        balancer.stall()
+        await until(lambda: registration.error, "the timeout of the renewal")
+        assert connection.is_parked
+        balancer.accepts_stalled = False
+        await until(lambda: not registration.error, "the announcement")
 
 
 async def test_a_write_outlasts_the_replacement_of_its_connection(balancer):
