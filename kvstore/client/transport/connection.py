@@ -20,7 +20,7 @@ from typing import cast
 
 from kvstore.client.rpc.calls import Call, CallListener
 from kvstore.client.transport.http2 import Http2
-from kvstore.client.transport.liveness import Liveness
+from kvstore.client.transport.liveness import Liveness, unanswered_count
 from kvstore.transport.wire.frames import ConnectionFault
 
 _PING = b"kvclient"  # the payload of a PING frame, which must have 8 bytes
@@ -295,11 +295,16 @@ class Connection(asyncio.Protocol):
     def _park(self, transport: asyncio.Transport) -> None:
         self.is_parked = True
         self.liveness.end()
-        if self.socket is not None and not transport.is_closing():
-            with contextlib.suppress(OSError):  # Closing then drops the unsent data, which is outdated.
-                self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self._on_change(self)
-        self._close_timer = self._loop.call_later(self._park_s, _abort, transport)
+        self._close_timer = self._loop.call_later(self._park_s, self._close_parked, transport)
+
+    def _close_parked(self, transport: asyncio.Transport) -> None:
+        # A reset drops undelivered requests, which are outdated. Otherwise it is avoided, because a load balancer
+        # would count one connection less for a hung member, and prefer that member.
+        if self.socket is not None and not transport.is_closing() and unanswered_count(self.socket):
+            with contextlib.suppress(OSError):
+                self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        _abort(transport)
 
     def abort(self, why: str, *, may_park: bool = True) -> None:
         """Fails all RPCs, and closes or parks the connection immediately."""
