@@ -69,7 +69,7 @@ class _Instance:
         self.host = host
         self.late_after_s = late_after_s(ttl_ms)
         self.late_at = math.inf
-        # An announcer that gave up its stream before a late renewal arrived closes that stream one TTL later.
+        # A delayed request may come from a stream that its announcer has given up, and closes within one TTL.
         self.may_close_until = -math.inf
 
 
@@ -103,12 +103,12 @@ class ExpiryHold:
             instance = self._track(lease_id, session, ttl_ms)
         host = instance.host
         instance.late_at, host.heard_at = now + instance.late_after_s, now
+        if has_reconnected or is_late or now < self._silence_until:
+            instance.may_close_until = now + ttl_ms / 1000
         if not (has_reconnected or is_late):
             return
         # The returning instance has a full TTL anyway, so a host that dies now is not held by its own returns.
         host.held_until = min(max(host.held_until, now) + PER_INSTANCE_S, now + min(AHEAD_S, ttl_ms / 1000))
-        if is_late:
-            instance.may_close_until = now + ttl_ms / 1000
         if is_late and now >= host.renewed_late_at + LATE_RENEWAL_INTERVAL_S:
             host.renewed_late_at = now
         elif has_reconnected and now >= host.reconnected_at + RECONNECT_INTERVAL_S:
@@ -140,8 +140,8 @@ class ExpiryHold:
                 del self._hosts[host_of(instance.session)]
 
     def disconnected(self, lease_id: int, now: float) -> None:
-        """Records that an instance's stream has closed. Unless the instance was late recently, its announcer has
-        probably exited, and its silence says nothing about the network."""
+        """Records that an instance's stream has closed. Unless the instance is late or has just returned, its
+        announcer has probably exited, and its silence says nothing about the network."""
         instance = self._instances.get(lease_id)
         if instance is not None and instance.may_close_until < now <= instance.late_at:
             self._untrack(lease_id)

@@ -164,9 +164,13 @@ def test_a_killed_announcer_does_not_wait_for_a_wave_of_reconnections():
     assert fleet.removals() == {0.5}
 
 
-def test_a_stream_that_closes_soon_after_a_late_renewal_waits_for_the_wave():
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_a_stream_that_closes_soon_after_its_return_waits_for_the_wave(reconnects):
+    """The request that returned may come from a connection that the announcer has already given up."""
     fleet = Fleet(100)
     fleet.run(1.5, heard=range(45, 100))
+    if reconnects:
+        fleet.connect(0)
     fleet.run(0.5, heard=range(100))
     fleet.kill(0)
     fleet.run(2, heard=range(1, 100))
