@@ -188,7 +188,8 @@ class StreamRegistration:
             others = [endpoint for endpoint in self._caller.order() if endpoint != stream.endpoint]
             # A withdrawal must not prolong the lease. The response for lease 0 also shows that a member works.
             lease_id = machine.lease_id if machine.state in (State.RENEWING, State.ANNOUNCING) else 0
-            working = await renew_at_any(self._caller, lease_id, others, 2 * late_s)
+            # A distant member needs several round trips for a new connection.
+            working = await renew_at_any(self._caller, lease_id, others, 4 * late_s)
             await asyncio.sleep(late_s)
             if working is not None:
                 choice.answered(working)
