@@ -263,3 +263,10 @@ def test_an_instance_on_trial_gets_one_request_per_second_unless_there_is_no_oth
     assert Counter(picks(balancer, 30, 2.5, exclude=["c"]).split()).keys() == {"a", "b"}
     balancer.set_instances([instance("a", weight=99), instance("c")])
     assert picks(balancer, 30, 2.5).count("a") >= 10, "a changed instance is no longer on trial"
+
+
+def test_least_requests_applies_to_the_turns_of_an_instance_on_trial():
+    balancer = balancer_of(instance("a"), instance("b"), instance("c"), algorithm=Algorithm.LEAST_REQUESTS)
+    balancer.by_id["a"].next_trial_at = 1.0
+    balancer.by_id["b"].in_flight_count, balancer.by_id["c"].in_flight_count = 5, 1
+    assert picks(balancer, 4) == "c c c c"

@@ -197,10 +197,13 @@ class Rotation(Generic[AnyCandidate]):
                     break
         if not pool:
             return None
+        picked = self._choose(pool)
+        return self._limit_trials(picked, now, exclude) if picked.next_trial_at else picked
+
+    def _choose(self, pool: list[_Slot[AnyCandidate]]) -> AnyCandidate:
         if self._balancer.algorithm is Algorithm.LEAST_REQUESTS:
             pool = _least_loaded(pool)
-        picked = _smooth_round_robin(pool)
-        return self._limit_trials(picked, now, exclude) if picked.next_trial_at else picked
+        return _smooth_round_robin(pool)
 
     def _limit_trials(self, picked: AnyCandidate, now: float, exclude: Collection[str]) -> AnyCandidate:
         """Returns an instance that is on trial, or another one if its next trial is not due."""
@@ -211,7 +214,7 @@ class Rotation(Generic[AnyCandidate]):
                 if slot.candidate.next_trial_at <= now and slot.instance.id not in exclude
             ]
             if due and picked.next_trial_at > now:
-                picked = _smooth_round_robin(due)
+                picked = self._choose(due)
         if picked.next_trial_at:
             picked.next_trial_at = now + TRIAL_INTERVAL_S
         return picked
