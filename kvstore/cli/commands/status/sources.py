@@ -132,10 +132,7 @@ async def _ask_store(settings: Settings, directory: str, facts: Facts) -> None:
             if facts.routes is not None:
                 await client.get(ROUTES_ROOT)  # Unlike the other reads, this one needs a quorum.
             facts.is_outdated = False
-            with contextlib.suppress(PermissionDenied, aio.Unimplemented):
-                facts.alarms = {alarm.kind for alarm in await client.alarms()}
-                member = await client.caller.read(STATUS, StatusRequest(), leader=False)
-                facts.held_count = member.kvstore_held_instances
+            await asyncio.gather(_read_alarms(client, facts), _read_hold(client, facts))
     except aio.ClientError as error:
         is_local = isinstance(error, aio.Unreachable) and not error.by_tls and settings.context == "up"
         reason = (
@@ -148,6 +145,17 @@ async def _ask_store(settings: Settings, directory: str, facts: Facts) -> None:
         facts.problems.append(f"{effect}: no response within {timeout_s:g} s; see `kvctl endpoint status`")
     except (ValueError, CommandFailed) as error:  # an invalid endpoint or certificate file
         facts.problems.append(f"{effect}: {error}")
+
+
+async def _read_alarms(client: aio.Client, facts: Facts) -> None:
+    with contextlib.suppress(PermissionDenied, aio.Unimplemented):
+        facts.alarms = {alarm.kind for alarm in await client.alarms()}
+
+
+async def _read_hold(client: aio.Client, facts: Facts) -> None:
+    with contextlib.suppress(aio.ClientError):  # A hold is only a warning.
+        member = await client.caller.read(STATUS, StatusRequest(), leader=False)
+        facts.held_count = member.kvstore_held_instances
 
 
 async def _read_store(client: aio.Client, facts: Facts) -> None:
