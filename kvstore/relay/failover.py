@@ -17,6 +17,7 @@ from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import AuthStoreOld, InvalidAuthToken
 from kvstore.client.rpc.caller import Question
 from kvstore.client.rpc.methods import RANGE
+from kvstore.client.transport.connection import Connection
 from kvstore.client.transport.stream import Stream
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
 
@@ -48,6 +49,7 @@ class Failover:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._checks: dict[Endpoint, asyncio.Task[bool]] = {}
+        self._connection_checks: dict[Connection, asyncio.Task[None]] = {}
         self._failed_at: dict[Endpoint, float] = {}
         self._suspicion_task: asyncio.Task[None] | None = None
 
@@ -63,6 +65,21 @@ class Failover:
         if endpoint not in self._checks or self._checks[endpoint].done():
             self._checks[endpoint] = asyncio.create_task(self._check(endpoint))
         return await asyncio.shield(self._checks[endpoint])
+
+    async def is_replaced(self, stream: Stream[Any, Any]) -> bool:
+        """Replaces the stream's connection if it is silent, which takes at least LATE_S. The only endpoint may be a
+        load balancer, through which a new connection reaches another member. Concurrent calls share the check."""
+
+        async def check() -> None:
+            try:
+                await asyncio.gather(stream.replace_if_silent(LATE_S), asyncio.sleep(LATE_S))
+            finally:
+                del self._connection_checks[stream.connection]
+
+        if stream.connection not in self._connection_checks:
+            self._connection_checks[stream.connection] = asyncio.create_task(check())
+        await asyncio.shield(self._connection_checks[stream.connection])
+        return stream.is_replaced
 
     def suspect(self) -> None:
         """Probes the preferred member in the background for about SUSPICION_S, because a unary RPC is late."""
@@ -107,7 +124,11 @@ class Failover:
         return True
 
     async def close(self) -> None:
-        tasks = [task for task in (self._suspicion_task, *self._checks.values()) if task]
+        tasks = [
+            task
+            for task in (self._suspicion_task, *self._checks.values(), *self._connection_checks.values())
+            if task
+        ]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -150,9 +171,7 @@ class ResponseTimer:
             ):
                 await asyncio.sleep(4 * LATE_S)
             elif self._failover.has_one_endpoint:
-                # The endpoint may be a load balancer, through which only a new connection reaches another member.
-                await asyncio.gather(stream.replace_if_silent(LATE_S), asyncio.sleep(LATE_S))
-                if not stream.is_replaced:
+                if not await self._failover.is_replaced(stream):
                     continue
             elif not await self._failover.has_failed(stream.endpoint):
                 continue

@@ -14,6 +14,7 @@ from kvstore.client.errors import ClientError, ConnectionLost, RequestTimeout, f
 from kvstore.client.rpc.methods import Method, Request, Response
 from kvstore.client.rpc.permissions import advise
 from kvstore.client.transport.channel import Channel
+from kvstore.client.transport.connection import Connection
 from kvstore.client.transport.heads import Metadata
 from kvstore.client.transport.replies import Ending
 from kvstore.rpc import Status
@@ -46,6 +47,10 @@ class Stream(Generic[Request, Response]):
         message = None if request is None else request.SerializeToString()
         self._channel = channel
         self._connection, self._call = channel.open(method.path, metadata, self, message)
+
+    @property
+    def connection(self) -> Connection:
+        return self._connection
 
     @property
     def has_alternatives(self) -> bool:
