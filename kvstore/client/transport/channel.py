@@ -109,7 +109,8 @@ class Channel:
 
         The connection stays in use until the replacement works. If the network is down or the server is overloaded,
         giving up the connection sooner would gain nothing, and cost the server a handshake and new streams."""
-        if await connection.responds_within(timeout_s):
+        # Recent data also counts. Otherwise, the checks of many instances could exceed the server's limit on frames.
+        if connection.liveness.heard_ago_s < timeout_s / 10 or await connection.responds_within(timeout_s):
             return
         if connection is not self._connection:  # It is draining, so new calls use another connection anyway.
             connection.give_up(f"{self._endpoint.name} is unresponsive: no response within {timeout_s:.3g} s")

@@ -105,6 +105,11 @@ class Liveness:
                 self.sent()
 
     @property
+    def heard_ago_s(self) -> float:
+        """The seconds since the server last sent anything."""
+        return self._loop.time() - self._heard_at
+
+    @property
     def is_silent(self) -> bool:
         """Whether the server has sent nothing since a call of proven()."""
         return self._response is not None

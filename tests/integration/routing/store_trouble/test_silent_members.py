@@ -94,6 +94,14 @@ async def test_repeated_checks_of_a_member_do_not_close_the_connection(network):
             assert stream._connection.takes_calls
 
 
+async def test_many_late_renewals_do_not_exceed_the_limit_on_control_frames(network):
+    async with announced(network) as (_, registration, _):
+        stream = registration._stream
+        for _ in range(20_000):
+            await stream.replace_if_silent(0.3)
+        assert stream.connection.takes_calls
+
+
 async def test_the_lease_is_renewed_while_a_change_waits_at_a_silent_member(network):
     async with announced(network) as (client, registration, _):
         network.silent, network.delivered = network.endpoints[:2], []
