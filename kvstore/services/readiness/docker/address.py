@@ -96,7 +96,7 @@ class Site:
         With `needs_published_ports`, only 2 and 3 apply. If no address can be chosen, raises InvalidLabel with the
         remedy.
         """
-        port = labels.port or _only_port(container, labels.prefix)
+        port = labels.port or _default_port(container, labels.prefix)
         if container.has_lost_network:
             raise InvalidLabel(
                 "the container whose network it uses was restarted: restart this container too"
@@ -134,7 +134,7 @@ class Site:
 
     def publishing_advice(self, container: Container, labels: Labels) -> str:
         """Returns how to make the port of a rootless container reachable for the proxies."""
-        port = labels.port or _only_port(container, labels.prefix)
+        port = labels.port or _default_port(container, labels.prefix)
         owner = "its pod, or the container whose network it uses," if container.network_of else "it"
         binding = f"127.0.0.1::{port}" if self._are_proxies_local() else port
         option = f"`-p {binding}`" + (
@@ -166,7 +166,7 @@ class Site:
         network = self.network_of(container, labels)
         if network not in container.interfaces:
             return ""
-        return f"{container.networks[network]}:{labels.port or _only_port(container, labels.prefix)}"
+        return f"{container.networks[network]}:{labels.port or _default_port(container, labels.prefix)}"
 
     def guard_of(self, container: Container, labels: Labels) -> Guard | None:
         """Returns what a proxy on this host can verify about the container's address."""
@@ -222,8 +222,8 @@ class Site:
         return ip.is_loopback or any(ip in subnet for subnet in self._bridge_subnets)
 
 
-def _only_port(container: Container, prefix: str) -> int:
-    if len(container.exposed) == 1:
-        return container.exposed[0]
-    count = "no port" if not container.exposed else f"{len(container.exposed)} ports"
+def _default_port(container: Container, prefix: str) -> int:
+    if container.exposed.default:
+        return container.exposed.default
+    count = f"{container.exposed.total} ports" if container.exposed.total else "no port"
     raise InvalidLabel(f"it exposes {count}: set the label {prefix}port")

@@ -14,6 +14,7 @@ from kvstore.services.readiness.docker.habits import DOCKER, Habits
 from kvstore.services.readiness.docker.healthcheck import Health, interval_s, read_health, unix_time
 from kvstore.services.readiness.docker.kinds import doubtful_services, exclusion
 from kvstore.services.readiness.docker.labels import read_identity, service_prefixes, unknown_label_lines
+from kvstore.services.readiness.docker.ports import Exposed, read_exposed, read_published
 from kvstore.shared.instance import Instance
 
 REALTIME_SIGNALS = {"MIN": 34, "MAX": 64}  # SIGRTMIN and SIGRTMAX, as Docker numbers them
@@ -46,7 +47,7 @@ class Container:
     vanishes: bool  # whether it has --rm, and no user at a terminal who would see its exit
     stop_signal: str  # number, as text
     shares_host: bool  # whether the container uses the host's network
-    exposed: tuple[int, ...]  # TCP ports, sorted
+    exposed: Exposed
     published: Mapping[int, list[tuple[str, int]]]  # port in the container -> (IP, port) on the host
     networks: Mapping[str, str]  # network name -> the container's IP address in that network
     network_of: str  # ID of the container whose network this one uses; "" if it has its own network
@@ -101,14 +102,8 @@ def read_container(
     try:
         network = network or document
         settings, state, config = network["NetworkSettings"], document["State"], document["Config"]
-        published = {
-            port: [(binding["HostIp"], int(binding["HostPort"])) for binding in bindings]
-            for port, bindings in _by_tcp_port(settings.get("Ports")).items()
-            if bindings
-        }
-        exposed = set(_by_tcp_port(config.get("ExposedPorts")))
-        if network is document:
-            exposed |= published.keys()
+        bound = {key: bindings for key, bindings in (settings.get("Ports") or {}).items() if bindings}
+        port_keys = [*(config.get("ExposedPorts") or ()), *(bound if network is document else ())]
         mode = str(network["HostConfig"].get("NetworkMode"))
         started_at = unix_time(state.get("StartedAt"))
         restart_policy = (document["HostConfig"].get("RestartPolicy") or {}).get("Name")
@@ -126,8 +121,8 @@ def read_container(
             vanishes=bool(document["HostConfig"].get("AutoRemove")) and not config.get("OpenStdin"),
             stop_signal=_signal_number(config.get("StopSignal") or ""),
             shares_host=mode == "host",
-            exposed=tuple(sorted(exposed)),
-            published=published,
+            exposed=read_exposed(port_keys),
+            published=read_published(bound),
             networks={
                 name: attachment["IPAddress"] or f"[{attachment['GlobalIPv6Address']}]"
                 for name, attachment in (settings.get("Networks") or {}).items()
@@ -150,11 +145,6 @@ def sketch(container_id: str, attributes: Mapping[str, str]) -> Container:
     """Returns a container that is not running, and has only the name and labels in an event's attributes."""
     known = {"Id": container_id, "Name": attributes.get("name", ""), "Config": {"Labels": attributes}}
     return read_container({**known, "State": {"Running": False}, "HostConfig": {}, "NetworkSettings": {}})
-
-
-def _by_tcp_port(ports: Mapping[str, Any] | None) -> dict[int, Any]:
-    entries = (ports or {}).items()
-    return {int(name.removesuffix("/tcp")): value for name, value in entries if name.endswith("/tcp")}
 
 
 def _signal_number(name: str) -> str:

@@ -47,4 +47,4 @@ def _port(container: Container, prefix: str) -> int:
     """Returns a service's port, or 0. Other labels are not parsed, because a rejected container listens too."""
     if text := container.labels.get(prefix + "port", "").strip():
         return int(text) if text.isdecimal() and len(text) < 11 else 0
-    return container.exposed[0] if len(container.exposed) == 1 else 0
+    return container.exposed.default

@@ -59,6 +59,7 @@ class ContainerPlans:
         announced = {labels.instance.name for labels in self._desired.values()}
         running = (record.container for record in self._containers.running())
         self._warnings = {each.name: self._review(each, each.name in announced) for each in running}
+        self._warn_of_other_ports()
         self._warn_of_shared_traffic()
         lines = [
             f"container {name} is not announced: {text}" for name, text in sorted(self._problems.items())
@@ -158,6 +159,17 @@ class ContainerPlans:
         conflicts = self._containers.port_conflicts(container, container.services) if is_announced else []
         remedy = "; unless that is intended, use another port"
         return container.label_warnings + [conflict + remedy for conflict in conflicts]
+
+    def _warn_of_other_ports(self) -> None:
+        """Warns about each service that uses the default port although its container exposes other ports too."""
+        exposed = {each.container.name: each.container.exposed for each in self._containers.running()}
+        for labels in self._desired.values():
+            ports = exposed[labels.instance.name]
+            if not labels.port and (others := ports.describe_others()):
+                self._warnings[labels.instance.name].append(
+                    f"requests go to port {ports.default}, but the container also exposes {others}; "
+                    f"set the label {labels.prefix}port to the application's port"
+                )
 
     def _warn_of_shared_traffic(self) -> None:
         """Warns about each container that shares the requests of a route with another Compose project."""
