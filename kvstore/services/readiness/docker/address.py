@@ -42,6 +42,8 @@ class Site:
     named_by_address: frozenset[tuple[str, str]] = frozenset()
     bridges: dict[str, str] = field(default_factory=dict)  # the interface of each bridge network, by name
     _routed_networks: set[str] = field(default_factory=set)
+    # The (network, IP version) pairs in which the host has no address, because of Docker's isolated gateway mode.
+    _isolated: set[tuple[str, int]] = field(default_factory=set)
     _bridge_subnets: set[ipaddress.IPv4Network | ipaddress.IPv6Network] = field(default_factory=set)
 
     @property
@@ -63,12 +65,16 @@ class Site:
 
     def set_networks(self, networks: Iterable[Mapping[str, Any]]) -> None:
         """Applies the response to GET /networks. Networks that it does not list are treated as bridges."""
-        self._routed_networks, self._bridge_subnets, self.bridges = set(), set(), {}
+        self._routed_networks, self._isolated, self._bridge_subnets, self.bridges = set(), set(), set(), {}
         for network in networks:
             if network.get("Driver") != "bridge":
                 self._routed_networks.add(network["Name"])
                 continue
-            bridge = (network.get("Options") or {}).get("com.docker.network.bridge.name")
+            options = network.get("Options") or {}
+            for version in (4, 6):
+                if options.get(f"com.docker.network.bridge.gateway_mode_ipv{version}") == "isolated":
+                    self._isolated.add((network["Name"], version))
+            bridge = options.get("com.docker.network.bridge.name")
             self.bridges[network["Name"]] = bridge or f"br-{network.get('Id', '')[:12]}"
             for pool in (network.get("IPAM") or {}).get("Config") or ():
                 if pool.get("Subnet"):
@@ -153,6 +159,7 @@ class Site:
         return min(
             container.networks,
             key=lambda name: (
+                self.is_isolated(container, name),
                 (name in self._routed_networks) != needs_routed,
                 name not in container.interfaces,
                 name != container.first_network,
@@ -160,6 +167,10 @@ class Site:
             ),
             default="",
         )
+
+    def is_isolated(self, container: Container, network: str) -> bool:
+        """Returns whether the network isolates the container's address from the host."""
+        return (network, 6 if ":" in container.networks.get(network, "") else 4) in self._isolated
 
     def direct_address(self, container: Container, labels: Labels) -> str:
         """Returns the container's own address if the container is known to be on a bridge of this host, or else ""."""

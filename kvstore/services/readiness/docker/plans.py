@@ -207,9 +207,14 @@ def _with_remedy(text: str, kind: Failure | None, labels: Labels, container: Con
         return f"{text}; {site.habits.program.title()} has restarted it (restarts: {count}): see {logs}"
     if site.is_rootless and kind is Failure.UNREACHABLE and not container.published:
         return f"{text}; {site.publishing_advice(container, labels)}"
+    network = site.network_of(container, labels)
+    is_cut_off = site.is_local and site.is_isolated(container, network)
+    if is_cut_off and kind in (Failure.UNREACHABLE, Failure.TIMEOUT):
+        return f"{text}; the host cannot reach the isolated network {network}: use another network"
     if kind is not Failure.NO_LISTENER:
         return text
+    is_ipv6 = container.networks.get(network, labels.instance.address).startswith("[")
     return (
         f"{text}; set the label {labels.prefix}port to the application's port, and make the application listen "
-        "on 0.0.0.0"
+        f"on {'::' if is_ipv6 else '0.0.0.0'}"
     )
