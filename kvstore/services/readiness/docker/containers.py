@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from kvstore.services.readiness.checks.probe import CheckTarget
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.checking import with_check
-from kvstore.services.readiness.docker.description import Container, Phase, read_container, sketch
+from kvstore.services.readiness.docker.description import Container, Phase, read_container, salvage, sketch
 from kvstore.services.readiness.docker.habits import read_event
 from kvstore.services.readiness.docker.host_ports import port_conflict
 from kvstore.services.readiness.docker.judgment import HOLD_S, Cause, can_stand_in, judge, probe_deadline
@@ -198,7 +198,8 @@ class Containers:
         try:
             container = read_container(document, network, image, self.site.habits)
         except ValueError as error:
-            record.container, record.is_described, record.error = sketch(container_id, {}), False, str(error)
+            record.container = salvage(document, record.container)
+            record.is_described, record.error = False, str(error)
         else:
             if not is_labeled(container.labels):
                 self._remove(container_id)
@@ -237,7 +238,7 @@ class Containers:
         }
         by_key: dict[bytes, Labels] = {}
         holders: dict[tuple[str, str], Container] = {}  # by service and address
-        problems = {key[:12]: record.error for key, record in self.records.items() if record.error}
+        problems = {record.subject: record.error for record in self.records.values() if record.error}
         for record, prefix, labels in self._drafts():
             container, subject = record.container, subject_of(record.container.name, prefix)
             if isinstance(labels, str):

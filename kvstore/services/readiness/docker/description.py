@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import signal
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import cached_property
@@ -13,7 +14,12 @@ from typing import Any
 from kvstore.services.readiness.docker.habits import DOCKER, Habits
 from kvstore.services.readiness.docker.healthcheck import Health, interval_s, read_health, unix_time
 from kvstore.services.readiness.docker.kinds import doubtful_services, exclusion
-from kvstore.services.readiness.docker.labels import read_identity, service_prefixes, unknown_label_lines
+from kvstore.services.readiness.docker.labels import (
+    PREFIX,
+    read_identity,
+    service_prefixes,
+    unknown_label_lines,
+)
 from kvstore.services.readiness.docker.ports import Exposed, read_exposed, read_published
 from kvstore.shared.instance import Instance
 
@@ -74,6 +80,17 @@ class Container:
     @property
     def routes(self) -> list[str]:
         return [route for identity in self.services.values() if identity for route in identity.routes]
+
+    def sites_of(self, prefix: str) -> list[str]:
+        """Returns the routes of the service with this label prefix, even if the service's name is invalid."""
+        route_label = {PREFIX + "route": self.labels.get(prefix + "route", "")}
+        identity = self.services.get(prefix) or read_identity(route_label, PREFIX)
+        return list(identity.routes) if identity else []
+
+    @property
+    def sites(self) -> list[str]:
+        """The routes of all services, for messages."""
+        return [route for prefix in self.services for route in self.sites_of(prefix)]
 
     @property
     def project(self) -> str:
@@ -145,6 +162,17 @@ def sketch(container_id: str, attributes: Mapping[str, str]) -> Container:
     """Returns a container that is not running, and has only the name and labels in an event's attributes."""
     known = {"Id": container_id, "Name": attributes.get("name", ""), "Config": {"Labels": attributes}}
     return read_container({**known, "State": {"Running": False}, "HostConfig": {}, "NetworkSettings": {}})
+
+
+def salvage(document: Any, known: Container) -> Container:
+    """Returns a sketch() with the name and labels of a description that cannot be parsed. Whatever the description
+    lacks is taken from the `known` container."""
+    name, labels = known.name, known.labels
+    with suppress(KeyError, TypeError, AttributeError):
+        name = document["Name"].lstrip("/")
+    with suppress(KeyError, TypeError, AttributeError):
+        labels = {key: value for key, value in document["Config"]["Labels"].items() if isinstance(value, str)}
+    return sketch(known.id, {**labels, "name": name})
 
 
 def _signal_number(name: str) -> str:

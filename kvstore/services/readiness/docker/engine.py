@@ -262,6 +262,9 @@ class Engine:
             if "Labels" not in each or is_labeled(each["Labels"] or {}):  # The engine has no such filter.
                 has_exited[each["Id"]] = each.get("State") in ("exited", "created", "dead")
         tasks = {key: self._start_inspection(key) for key in self._containers.apply_list(has_exited, version)}
+        for each in listed:
+            if record := self._containers.records.get(each["Id"]):
+                record.apply_list_entry(each)
         running = [task for key, task in tasks.items() if not has_exited[key]]
         if len(running) != self._logged_count:
             self._logged_count = len(running)

@@ -61,15 +61,7 @@ class ContainerPlans:
         self._warnings = {each.name: self._review(each, each.name in announced) for each in running}
         self._warn_of_other_ports()
         self._warn_of_shared_traffic()
-        lines = [
-            f"container {name} is not announced: {text}" for name, text in sorted(self._problems.items())
-        ]
-        for name, remarks in sorted(self._warnings.items()):
-            lines += [f"container {name}: {line}" for line in remarks]
-        for line in lines:
-            if line not in self._logged_lines:
-                log.warning("%s", line)
-        self._logged_lines = set(lines)
+        self._log_news()
         return plans
 
     @property
@@ -99,22 +91,43 @@ class ContainerPlans:
         entries: list[dict[str, Any]] = []
         ready: dict[str, list[str]] = defaultdict(list)
         for name, container in running.items():
-            for prefix, identity in container.services.items() or [(PREFIX, None)]:
+            for prefix in container.services or [PREFIX]:
                 problem, warnings = problems.pop(subject_of(name, prefix), ""), self._warnings.get(name, [])
                 if container.exclusion and problem:  # Such a container needs no remedy.
                     problem, warnings = "", [f"not announced: {container.exclusion}"]
                 if not problem and (name, prefix) in unverified:
                     warnings = [*warnings, UNVERIFIED.format(prefix=prefix)]
-                routes = list(identity.routes) if identity else []
+                routes = container.sites_of(prefix)
                 if not (problem or warnings):
                     ready[name] += routes
                 elif (entry := _entry(name, routes, problem, warnings)) not in entries[-1:]:
                     entries.append(entry)
         # The remaining problems belong to containers that the engine has not described.
-        entries += [_entry(name, [], problem, []) for name, problem in problems.items()]
+        sites = {
+            each.subject: each.container.sites for each in self._containers.records.values() if each.error
+        }
+        entries += [_entry(name, sites.get(name, []), problem, []) for name, problem in problems.items()]
         entries += map(self._outage, self._containers.outages())
         entries.sort(key=lambda entry: entry["name"])
         return {"containers": entries, "ready": ready, "program": site.habits.program}
+
+    def _log_news(self) -> None:
+        """Logs the problems and warnings that are new, each with its container and sites."""
+        lines = []
+        for record in self._containers.records.values():
+            if not (record.is_running or record.error):
+                continue
+            name, container = record.subject, record.container
+            for prefix in dict.fromkeys([PREFIX, *container.services]):
+                if text := self._problems.get(subject := subject_of(name, prefix)):
+                    sites = container.sites if record.error else container.sites_of(prefix)
+                    lines.append(_with_sites(f"container {subject} is not announced: {text}", sites))
+            for text in self._warnings.get(name, ()):
+                lines.append(_with_sites(f"container {name}: {text}", container.sites))
+        for line in dict.fromkeys(lines):
+            if line not in self._logged_lines:
+                log.warning("%s", line)
+        self._logged_lines = set(lines)
 
     def _outage(self, record: Record) -> dict[str, Any]:
         container, program = record.container, self._containers.site.habits.program
@@ -123,8 +136,8 @@ class ContainerPlans:
         reason = cause.reason.format(program=program, engine=program.title(), logs=logs, **vars(container))
         reason = "; ".join([*self._containers.port_conflicts(container, container.services), reason])
         if (kind := severity(record, cause, self._containers.site.habits)) == "warning":
-            return _entry(container.name, container.routes, "", [reason]) | {"is_gone": True}
-        return _entry(container.name, container.routes, "", []) | {kind: reason}
+            return _entry(container.name, container.sites, "", [reason]) | {"is_gone": True}
+        return _entry(container.name, container.sites, "", []) | {kind: reason}
 
     def _plan(self, labels: Labels, is_only_host: bool) -> Plan:
         instance = labels.instance
@@ -191,6 +204,10 @@ class ContainerPlans:
 
 def _entry(name: str, routes: list[str], problem: str, warnings: list[str]) -> dict[str, Any]:
     return {"name": name, "routes": routes, "problem": problem, "warnings": warnings}
+
+
+def _with_sites(line: str, sites: list[str]) -> str:
+    return f"{line} (site {', '.join(sites)})" if sites else line
 
 
 def _is_unverified(labels: Labels, site: Site) -> bool:

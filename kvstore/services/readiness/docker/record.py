@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -59,6 +60,11 @@ class Record:
         return self.container.phase is Phase.RUNNING
 
     @property
+    def subject(self) -> str:
+        """The container's name for messages, or its short ID if the engine has not reported the name."""
+        return self.container.name or self.container.id[:12]
+
+    @property
     def has_failed_early(self) -> bool:
         """Whether the latest probe has failed, but began before the application listened."""
         return self.container.health.failed_at < (self.run.listening_since or 0)
@@ -71,6 +77,8 @@ class Record:
         container, run = self.container, self.run
         if not container.services and not self.is_described:
             container = sketch(container.id, event.attributes)
+        elif not self.is_described:  # After a rename, another container may take the old name.
+            container = replace(container, name=event.attributes.get("name", container.name))
         if event.action == "start":
             self.run = Run(poll_until=run.poll_until)  # A probe can be reported before the start.
         elif event.action == "kill" and event.attributes.get("signal"):
@@ -87,6 +95,16 @@ class Record:
         elif event.action in HEALTH_AFTER:
             container = replace(container, health=HEALTH_AFTER[event.action])
         self.update(replace(container, phase=PHASE_AFTER.get(event.action, container.phase)))
+
+    def apply_list_entry(self, entry: Mapping[str, Any]) -> None:
+        """Takes the name and labels from the engine's list, so that a failed inspection can be reported with them."""
+        if not self.is_described:
+            # A legacy link adds a name of the form /OTHER/ALIAS.
+            names = (name.lstrip("/") for name in entry.get("Names") or ())
+            name = next((name for name in names if "/" not in name), self.container.name)
+            self.update(
+                replace(self.container, name=name, labels=entry.get("Labels") or self.container.labels)
+            )
 
     def apply_description(self, container: Container) -> None:
         if self.is_described and container.started_at != self.container.started_at:

@@ -223,7 +223,7 @@ async def test_every_unserved_container_is_reported_and_blocks_no_other(host):
     await host.until_reported("typo", "did you mean kvstore.route?")
     await host.until_reported("invalid", "kvstore.port: 'http'")
     await host.until_reported("good", "kvstore.basic-auth has no effect")
-    await host.until_reported(host.engine.containers["broken"]["Id"][:12], "cannot inspect")
+    await host.until_reported("broken", "cannot inspect")
     host.engine.broken = set()
     host.engine.remove("deaf")
     host.engine.exit("good", 3)
