@@ -92,6 +92,8 @@ def test_a_site_in_an_isolated_network_is_served_through_its_other_network(serve
     definitions = {"back": {"internal": True, "driver_opts": options}, "front": {}}
     networks = {"back": {"priority": 1}, "front": {}}  # The container is created in `back`.
     create(server, "isolated", expose=["8000/tcp"], networks=networks, definitions=definitions)
-    # Docker 20.10 ignores the gateway mode, and gives the host an address.
-    assert server.run("ip", "address", "flush", "dev", "isolated0").returncode == 0
     start_and_visit(server, "isolated")
+    # Docker 20.10 ignores the gateway mode, and gives the host an address. That address is removed only now, because
+    # without it the announcer would not find the container's interface, and would avoid the network for that reason.
+    assert server.run("ip", "address", "flush", "dev", "isolated0").returncode == 0
+    wait_for(lambda: server.get("isolated.example") == "served by isolated", server.log, WAIT_S)
