@@ -10,7 +10,6 @@ import contextlib
 import copy
 import dataclasses
 import enum
-import inspect
 import logging
 import weakref
 from collections.abc import Callable, Collection, Mapping
@@ -119,13 +118,13 @@ class Arguments:
         self.lost = {name for name in self._parts if self._attribute(name) in wrong}
         if hasattr(self._kind, "__dataclass_fields__"):  # An instance does not keep an InitVar.
             declared = self._kind.__dataclass_fields__.keys() - self._fields.keys()
-            self.lost |= declared & inspect.signature(self._kind).parameters.keys()
+            self.lost |= declared & _records.parameters(self._kind).keys()
 
     def _accepted(self, substitutes: Values) -> Values:
         """Returns as many of the default's values as the constructor accepts as arguments."""
         if self._try(self._parts):
             return self._parts
-        parameters = inspect.signature(self._kind).parameters.values()
+        parameters = _records.parameters(self._kind).values()
         optional = {self._attribute(each.name) for each in parameters if each.default is not each.empty}
         accepted = {
             name: substitutes.get(name, value)
