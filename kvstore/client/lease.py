@@ -192,6 +192,9 @@ class LeaseSession(Resource):
         """An event that is set when the lease is lost."""
         self._expires_at = math.inf
 
+    def _is_process_bound(self) -> bool:
+        return self._caller._loop is not None  # Unlike a client, a Caller is pickled with its connections.
+
     @property
     def is_lost(self) -> bool:
         """Whether the lease expired or was revoked before the block exited."""

@@ -225,7 +225,7 @@ class View(BlockingContext[aio.View], Mapping[str, bytes], of=aio.View):
 
     def _opened(self) -> aio.View:
         """Returns the asynchronous view, and first opens it if neither open() nor a `with` block has done so."""
-        if self._of._task is None:
+        if not self._of._was_opened:
             self.open()
         return self._of
 

@@ -22,6 +22,7 @@ from kvstore.client.rpc.caller import PAUSE_FIRST_S, PAUSE_LONGEST_S, Caller, su
 from kvstore.client.rpc.methods import RANGE, WATCH
 from kvstore.client.rpc.reconnect import reconnecting
 from kvstore.client.threads.cancellation import spawn, stop
+from kvstore.client.threads.pickling import ProcessBound
 from kvstore.client.threads.turns import Turn
 from kvstore.client.transport.stream import Stream
 from kvstore.client.watch_state import WatchState, replacement
@@ -46,7 +47,7 @@ def end_on_resume() -> None:
     raise Resumed
 
 
-class Watch:
+class Watch(ProcessBound):
     """An iterator of `WatchBatch` objects. If several readers share the watch, each batch goes to one of them.
 
     Entering the watch's block starts the watch, so it delivers every change that is made inside the block. Errors are

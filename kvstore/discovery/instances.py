@@ -30,8 +30,10 @@ class Instances(Background, LocalCopy, Sequence[Instance]):
     `RuntimeError`.
 
     Changes arrive within milliseconds. While no member is reachable, the list keeps the last known instances. In a
-    forked process, the list reconnects when it is first read.
+    forked process, or in a worker that receives it as an argument, the list reconnects when it is first read.
     """
+
+    _unpicklable = (*LocalCopy._unpicklable, "_client", "_started", "_watcher", "_first_load")
 
     def __init__(self, service: str, *, endpoints: Endpoints = "127.0.0.1:2379", wait_s: float = 5.0) -> None:
         super().__init__(endpoints, wait_s)
@@ -49,7 +51,7 @@ class Instances(Background, LocalCopy, Sequence[Instance]):
         return self._watcher.run()
 
     def _begin_work(self) -> None:
-        super()._begin_work()
+        super(Instances, self._for_task())._begin_work()
         self._was_opened = True
         self._detach_when_canceled(self._task)
 

@@ -18,13 +18,14 @@ from kvstore.client.recipes.election import Leadership
 from kvstore.client.rpc._hints import WarnsIfUnused
 from kvstore.client.threads import _shutdown
 from kvstore.client.threads.cancellation import spawn
+from kvstore.client.threads.pickling import ProcessBound
 from kvstore.shared.backoff import Backoff
 
 log = logging.getLogger("kvstore.client.jobs")
 Function = Callable[[Leadership], Awaitable[object]]
 
 
-class Job(WarnsIfUnused):
+class Job(ProcessBound, WarnsIfUnused):
     """A background job from `leader_job()` or `periodic_job()`. `async with` starts it on entry and stops it on exit.
     Closing the client or exiting the process also stops it. A forked process must call `start()` itself.
 

@@ -14,6 +14,7 @@ from kvstore.client.recipes.holds import Hold
 from kvstore.client.recipes.own_keys import wait_event, write_own
 from kvstore.client.results import KeyValue
 from kvstore.client.rpc.repeat import until_known
+from kvstore.client.threads.pickling import ProcessBound
 from kvstore.client.values import ValueClient
 from kvstore.shared.lock_keys import is_holder, key_of
 
@@ -43,7 +44,7 @@ class Barrier:
             await wait_event(self._client, "DELETE", self._key, result.revision + 1)
 
 
-class DoubleBarrier:
+class DoubleBarrier(ProcessBound):
     """A barrier at both ends of a block. Entering the `async with` block waits until `count` processes have arrived,
     and exiting waits until all of them have left. A process that crashes leaves when its lease expires. Each thread or
     task that enters a shared object counts as one process. The barrier is compatible with Go's `recipe.DoubleBarrier`
@@ -56,6 +57,9 @@ class DoubleBarrier:
         self._count = count
         self._ttl_s = ttl_s
         self._holds: deque[Hold] = deque()  # Those who are inside are interchangeable.
+
+    def _is_process_bound(self) -> bool:
+        return bool(self._holds)
 
     async def __aenter__(self) -> Self:
         hold = Hold(self._client.lease(self._ttl_s))

@@ -6,12 +6,14 @@ import logging
 import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar, get_origin
 
 from kvstore.client.errors import ClientError
 from kvstore.client.recipes._fallback_file import FallbackFile, is_newer
+from kvstore.client.recipes._records import is_record
 from kvstore.client.recipes.fields import construct, summary, unknown_keys, without_input
 from kvstore.client.recipes.snapshots import ViewSnapshot
+from kvstore.client.threads.pickling import CopiedByAttribute
 
 T = TypeVar("T")
 
@@ -35,12 +37,15 @@ class _Outcome(Generic[T]):
     error: Exception | None
 
 
-class Decoded(Generic[T]):
+class Decoded(CopiedByAttribute, Generic[T]):
     """The content of a view, decoded by a function or class. `View.decoded()` creates it.
 
     The decoder runs in the thread that calls `get()`, and only after the content has changed. If the decoder raises an
     exception, the last valid value stays in use, a warning is logged, and `error` holds the exception. A key that
-    names no field of a class is ignored, and logged once. The warnings name keys, and do not quote their values."""
+    names no field of a class is ignored, and logged once. The warnings name keys, and do not quote their values.
+
+    The object can be passed to a worker process if its decoder can be pickled, which rules out a lambda or a local
+    class."""
 
     def __init__(
         self,
@@ -56,12 +61,22 @@ class Decoded(Generic[T]):
         self._view_failure = view_failure
         self._file = None if fallback_file is None else FallbackFile(fallback_file, prefix)
         self._prompt_snapshot = prompt_snapshot or snapshot  # waits only briefly for the store
-        self._decoder = decoder
+        # A generic class with type arguments, such as Settings[int], is not a `type`.
+        self._decoder: Callable[..., T] = (get_origin(decoder) or decoder) if is_record(decoder) else decoder
         self._prefix = prefix
         self._snapshot = snapshot
         self._history = history
         self._outcome: _Outcome[T] = _Outcome(-1, None, None)
         self._logged_keys: dict[str, object] = {}
+        self._inherited: list[
+            ViewSnapshot
+        ] = []  # the last valid snapshot of the process that pickled this object
+
+    def __getstate__(self) -> dict[str, Any]:
+        # The decoded value and the error may not be picklable, so the worker runs the decoder again.
+        valid = self._outcome.last_valid
+        inherited = [valid.source] if valid and valid.source.revision else self._inherited
+        return vars(self) | {"_outcome": _Outcome(-1, None, None), "_inherited": inherited}
 
     def get(self) -> T:
         """Returns the decoded value of the latest valid snapshot. Raises `ValueError` if none has been valid since the
@@ -139,7 +154,8 @@ class Decoded(Generic[T]):
             for snapshot in reversed(self._history())
             if previous.number < snapshot._number < invalid._number and snapshot.revision
         )
-        valid, stored = self._first_valid(skipped) or previous.last_valid, self._stored()
+        valid = self._first_valid(skipped) or previous.last_valid or self._first_valid(self._inherited)
+        stored = self._stored()
         if stored and (valid is None or is_newer(stored.source, valid.source)):
             return stored
         if self._file is not None and (valid is None or not valid.source.revision):

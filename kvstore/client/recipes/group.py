@@ -10,6 +10,7 @@ from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import ClientClosed, ClientError
 from kvstore.client.recipes.view import View
+from kvstore.client.results import KeyValue
 from kvstore.client.rpc._hints import WarnsIfUnused
 from kvstore.client.rpc.repeat import until_known
 from kvstore.client.threads.cancellation import finish, spawn, stop
@@ -38,7 +39,11 @@ class Group:
 
     def view(self) -> View:
         """Returns a `View` of the members' keys, which is kept up to date in memory."""
-        return View(self._client, self._prefix, lambda kv: kv.lease != 0)
+        return View(self._client, self._prefix, _has_lease)
+
+
+def _has_lease(kv: KeyValue) -> bool:
+    return kv.lease != 0
 
 
 class GroupMember(Resource, WarnsIfUnused):

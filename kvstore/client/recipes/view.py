@@ -18,7 +18,7 @@ from collections.abc import (
     ValuesView,
 )
 from dataclasses import dataclass
-from typing import Self, TypeVar, overload
+from typing import Any, Self, TypeVar, overload
 
 from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.errors import ClientClosed, ClientError, Compacted
@@ -51,10 +51,14 @@ class Change:
     value: bytes | None
 
 
+def _any_key(kv: KeyValue) -> bool:
+    return True
+
+
 class View(Startable, LocalCopy, Mapping[str, bytes]):
     """A mapping of every key with a prefix to its value. It tracks the store inside `async with client.view("config/")
     as view`, or from `open()` on. The synchronous client's view also opens itself when it is first read. In a forked
-    process, an open view reconnects when it is first read.
+    process, or in a worker that receives it as an argument, an open view reconnects when it is first read.
 
     Each read sees the consistent state at one revision, and so does each pass over `items()` or `values()`. To read
     several keys at one revision, take a `snapshot()`.
@@ -70,7 +74,7 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
     """
 
     def __init__(
-        self, client: ValueClient, prefix: Key, is_shown: Callable[[KeyValue], bool] = lambda kv: True
+        self, client: ValueClient, prefix: Key, is_shown: Callable[[KeyValue], bool] = _any_key
     ) -> None:
         self._prefix = to_bytes(prefix)
         self._state = _State(client, self._prefix, is_shown)
@@ -79,7 +83,12 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
         self._logged_failure: Exception | None = None
         self._error: Exception | None = None  # the error that is being retried
         self._first_load: FirstLoad | None = None
+        self._was_opened = False
         self._opening_snapshot = self._state.snapshot  # the state when the view was opened
+
+    def __getstate__(self) -> dict[str, Any]:
+        of_this_process = "_task", "_failure", "_logged_failure", "_error", "_first_load"
+        return super().__getstate__() | dict.fromkeys(of_this_process)
 
     async def open(self) -> Self:
         """Loads the keys, and keeps the view up to date for the life of the client. Returns the view."""
@@ -149,7 +158,7 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
                 "the view of %r is stale because its client was closed; open the client and call start() again",
                 to_text(self._prefix),
             )
-        if self._task is None:
+        if not self._was_opened:
             raise RuntimeError(self._not_open())
         return self._state.snapshot
 
@@ -159,7 +168,7 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
         )
 
     def _warn_unless_opened(self) -> None:
-        if self._task is None:
+        if not self._was_opened:
             log.warning("changes() is waiting, because %s", self._not_open())
 
     @overload
@@ -182,23 +191,24 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
 
         `fallback_file` keeps the last valid snapshot for processes that start while a value is invalid or, if the view
         was started with `start()`, while the store is unavailable. Processes of one user can share the file."""
-        return self._decoded(decoder, lambda: self, fallback_file)
+        return self._decoded(decoder, None, fallback_file)
 
     def _decoded(
         self,
         decoder: Callable[..., T],
-        opened: Callable[[], View],
+        open_view: Callable[[], object] | None,
         fallback_file: str | os.PathLike[str] | None,
     ) -> Decoded[T]:
         self._state.keeps_history = True
+        source = _Source(self, open_view)
         return Decoded(
             decoder,
             to_text(self._prefix),
-            lambda: opened().snapshot(),
-            lambda: self._state.history,
+            source.snapshot,
+            source.history,
             fallback_file=fallback_file,
-            prompt_snapshot=lambda: opened()._snapshot(has_fallback=True),
-            view_failure=lambda: self._failure,
+            prompt_snapshot=source.prompt_snapshot,
+            view_failure=source.failure,
         )
 
     def changes(self) -> AsyncIterator[list[Change]]:
@@ -209,7 +219,7 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
 
     async def _changes(self) -> AsyncIterator[list[Change]]:
         await self._reattach()
-        if self._task is None:  # This is not an error, because another task may open the view later.
+        if not self._was_opened:  # This is not an error, because another task may open the view later.
             timeout_s = self._state.client.caller.settings.timeout_s
             asyncio.get_running_loop().call_later(timeout_s, self._warn_unless_opened)
         reader = _Reader()
@@ -233,7 +243,7 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
                 self._state.readers.remove(reader)
 
     def _has_ended(self) -> bool:
-        return self._failure is not None or (self._task is not None and not self._blocks)
+        return self._failure is not None or (self._was_opened and not self._blocks)
 
     async def _keep_open(self) -> None:
         await super()._keep_open()
@@ -278,7 +288,8 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
         caller = self._state.client.caller
         self._first_load = FirstLoad(caller, caller.settings.timeout_s)
         self._first_load.is_over = is_listed
-        self._task = spawn(self._follow(self._first_load), f"view of {self._prefix!r}")
+        self._task = spawn(self._for_task()._follow(self._first_load), f"view of {self._prefix!r}")
+        self._was_opened = True
         self._detach_when_canceled(self._task)
         return self._first_load
 
@@ -308,6 +319,32 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
                 failed_at = time.monotonic()
                 await asyncio.sleep(backoff.next_s())
             is_listed = False
+
+
+class _Source:
+    """The functions through which live settings read a view. Unlike closures, its methods can be pickled. `open_view`
+    is called before each read."""
+
+    def __init__(self, view: View, open_view: Callable[[], object] | None) -> None:
+        self._view = view
+        self._open_view = open_view
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self  # A deep copy of live settings follows the same view.
+
+    def snapshot(self, *, has_fallback: bool = False) -> ViewSnapshot:
+        if self._open_view is not None:
+            self._open_view()
+        return self._view._snapshot(has_fallback=True) if has_fallback else self._view.snapshot()
+
+    def prompt_snapshot(self) -> ViewSnapshot:
+        return self.snapshot(has_fallback=True)
+
+    def history(self) -> Sequence[ViewSnapshot]:
+        return self._view._state.history
+
+    def failure(self) -> Exception | None:
+        return self._view._failure
 
 
 class _Reader:
@@ -355,6 +392,10 @@ class _State(Follower):
         self.keeps_history = False
         self.history: tuple[ViewSnapshot, ...] = ()
         self._listed_ns = 0
+
+    def __getstate__(self) -> dict[str, Any]:
+        # The snapshots are included so that a worker, like a forked process, has them if the store is unavailable.
+        return vars(self) | {"readers": [], "_current_watch": None}
 
     async def list_keys(self, *, serializable: bool = False) -> None:
         self._listed_ns = time.time_ns()

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import os
+import weakref
 from contextvars import ContextVar
-from typing import Self
+from typing import Any, Self
 
 from kvstore.client.threads import _shutdown
-from kvstore.client.threads.cancellation import finish
+from kvstore.client.threads.cancellation import finish, spawn
+from kvstore.client.threads.pickling import ProcessBound
 from kvstore.client.threads.turns import Turn
 
 _is_inside_resource: ContextVar[bool] = ContextVar("is_inside_resource", default=False)
 """Whether the running task works for a resource, such as the task that keeps a group membership's lease."""
 
 
-class Resource:
+class Resource(ProcessBound):
     """An asynchronous context manager that threads and tasks can share. The first block to enter opens the resource,
     and the last block to exit closes it, even if that exit is canceled.
 
@@ -66,6 +68,9 @@ class Resource:
                     finally:
                         _shutdown.unregister(self._shut_down)
 
+    def _is_process_bound(self) -> bool:
+        return self._pid != 0
+
     def _closed_with(self) -> object:
         """Returns the client whose close() also closes this resource. By default, only the process's exit does."""
         return self
@@ -85,9 +90,48 @@ class Resource:
 
 class LocalCopy(Resource):
     """A resource that keeps an in-memory copy of data in the store, such as a view. It only reads the store, so a
-    forked process can safely open it again."""
+    forked process can safely open it again.
+
+    An unpickled object is in the same state as one that a forked process has inherited: if it was open, its first read
+    reconnects. It also closes when it is garbage-collected, because a pool's worker receives one with every task."""
 
     _is_held_in_store = False
+    _is_unpickled = False
+    _task_loop: asyncio.AbstractEventLoop  # the loop of the task that updates the copy
+    _unpicklable: tuple[str, ...] = ("_pid", "_task", "_task_loop", "_original")
+    """The attributes that have a meaning only in this process."""
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).copy().items() if name not in self._unpicklable}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, _is_unpickled=True)
+        weakref.finalize(self, self._for_task()._discard).atexit = False
+
+    def __copy__(self) -> Self:
+        copied = super().__copy__()
+        if self._is_unpickled:
+            vars(copied)["_original"] = self  # The copy depends on this object's task.
+        return copied
+
+    def _for_task(self) -> Self:
+        """Returns the object that the updating task may refer to. For an unpickled object, that is a second object with
+        the same attribute dictionary, so that the task does not prevent the garbage collection of the first."""
+        if not self._is_unpickled:
+            return self
+        alias = object.__new__(type(self))
+        alias.__dict__ = self.__dict__
+        return alias
+
+    def _discard(self) -> None:
+        """Closes the copy without waiting. The garbage collector may call this method in any thread."""
+
+        async def close() -> None:
+            await self._exit(all_blocks=True)
+            vars(self).clear()  # Reference cycles would keep the client connected until a full collection.
+
+        if self._pid == os.getpid() and not self._task_loop.is_closed():
+            self._task_loop.call_soon_threadsafe(lambda: spawn(close()))
 
     async def _reopen(self) -> None:
         """Opens the resource again. If the store is unavailable, the inherited state stays in use."""
@@ -97,17 +141,17 @@ class LocalCopy(Resource):
         return self._blocks
 
     def _is_detached(self) -> bool:
-        """Returns whether the copy is open but nothing updates it, because of a fork or the end of its event loop."""
+        """Returns whether the copy is open but nothing updates it, as after a fork or the end of its event loop."""
         return self._blocks > 0 and self._pid != os.getpid()
 
     def _detach_when_canceled(self, task: asyncio.Task[None]) -> None:
         """Marks the copy as detached if the task that updates it is canceled, as it is when asyncio.run() returns."""
+        self._task_loop = task.get_loop()
+        task.add_done_callback(self._for_task()._detach)
 
-        def detach(ended: asyncio.Task[None]) -> None:
-            if ended.cancelled() and self._blocks and self._pid == os.getpid():
-                self._pid = 0
-
-        task.add_done_callback(detach)
+    def _detach(self, ended: asyncio.Task[None]) -> None:
+        if ended.cancelled() and self._blocks and self._pid == os.getpid():
+            self._pid = 0
 
     async def _reattach(self) -> None:
         """Resumes the updates on the running event loop, if necessary."""

@@ -3,15 +3,17 @@
 import datetime
 import enum
 import re
+import sys
+import types
 from dataclasses import dataclass, field, make_dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Generic, Literal, TypeVar
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.client import KeyValue, ViewSnapshot
+from kvstore.client import Decoded, KeyValue, ViewSnapshot
 from kvstore.client.recipes.fields import construct
 
 KEYS = st.integers(0, 40).map(str)
@@ -91,3 +93,108 @@ def test_missing_keys_take_defaults_and_unknown_keys_are_ignored():
         hosts: list[str] = field(default_factory=list)
 
     assert construct(Settings, {"future": b"1"}) == Settings()
+
+
+T = TypeVar("T")
+
+CLASSES = """
+import dataclasses, pathlib, typing
+from typing import NamedTuple, NotRequired, TypedDict
+
+@dataclasses.dataclass
+class Base:
+    class Pool(NamedTuple):
+        size: int = 1
+        log: {0} = None
+
+    workers: int = 1
+    pool: Pool = Pool(2)
+    limit: typing.ClassVar[int] = 0
+
+@dataclasses.dataclass
+class Data(Base):
+    log: {0} = None
+
+@dataclasses.dataclass
+class Outer:
+    instance: Data = dataclasses.field(default_factory=lambda: Data(2))
+    factory: Data = dataclasses.field(default_factory=Data)
+
+class Named(NamedTuple):
+    workers: int = 1
+    log: {0} = None
+
+class Typed(TypedDict):
+    workers: int
+    log: NotRequired[{0}]
+
+class Plain:
+    def __init__(self, workers: int = 1, path: pathlib.Path = None, log: {0} = None):
+        self.workers, self.path, self.log = workers, path, log
+"""
+POSTPONED = "from __future__ import annotations"
+LAZY = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated eagerly")
+
+
+@pytest.fixture(
+    params=[
+        ("", "'Logger | None'"),
+        ("", "list['Logger']"),
+        (POSTPONED, "Logger | None"),
+        (POSTPONED, "pathlib.Logger"),
+        pytest.param(("", "Logger | None"), marks=LAZY),
+        pytest.param(("", "list[Logger]"), marks=LAZY),
+        pytest.param(("", "pathlib.Logger"), marks=LAZY),
+    ],
+    ids=str,
+)
+def module(request, monkeypatch):
+    header, annotation = request.param
+    module = types.ModuleType("application")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    exec(header + CLASSES.format(annotation), vars(module))
+    return module
+
+
+def test_an_unresolved_annotation_leaves_the_other_fields_converted(module):
+    for kind in module.Data, module.Named, module.Plain:
+        settings = construct(kind, {"workers": b"4"})
+        assert (settings.workers, settings.log) == (4, None)
+    assert construct(module.Typed, {"workers": b"4"}) == {"workers": 4}
+
+
+def test_an_unresolved_annotation_leaves_nested_fields_converted(module):
+    settings = construct(module.Outer, {"instance/pool/size": b"3", "factory/workers": b"4"})
+    assert settings == module.Outer(module.Data(2, module.Base.Pool(3)), module.Data(4))
+
+
+@pytest.mark.parametrize("key", ["log", "log/level"])
+def test_a_key_for_an_unresolved_field_of_a_record_is_an_error(module, key):
+    with pytest.raises(ValueError, match=r"cannot convert log, because its annotation .*Logger"):
+        construct(module.Data, {key: b"debug"})
+
+
+def test_a_plain_class_receives_text_for_an_unresolved_annotation(module):
+    settings = construct(module.Plain, {"path": b"/srv", "log": b"4"})
+    assert (settings.path.name, settings.log) == ("srv", "4")
+
+
+@dataclass
+class Box(Generic[T]):
+    workers: int = 1
+    item: T | None = None
+
+
+def decoded(decoder, key):
+    snapshot = ViewSnapshot(1, 1, {key: KeyValue(key.encode(), b"4")})
+    return Decoded(decoder, "", lambda: snapshot, tuple).get()
+
+
+def test_a_generic_dataclass_is_built_from_its_fields():
+    assert decoded(Box[int], "workers") == Box(4)
+    with pytest.raises(ValueError, match="invalid value for item: the type ~T is not supported"):
+        decoded(Box[int], "item")
+
+
+def test_another_generic_class_still_receives_the_snapshot():
+    assert decoded(dict[str, bytes], "workers") == {"workers": b"4"}

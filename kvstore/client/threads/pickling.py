@@ -1,0 +1,37 @@
+"""Controls how the client's objects are pickled, without changing how they are copied."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any, Self
+
+
+class CopiedByAttribute:
+    """A class whose `__getstate__()` applies only to pickling. The copy module would otherwise use that method too."""
+
+    def __copy__(self) -> Self:
+        copied = object.__new__(type(self))
+        vars(copied).update(vars(self))
+        return copied
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        copied = memo[id(self)] = object.__new__(type(self))
+        vars(copied).update(copy.deepcopy(vars(self), memo))
+        return copied
+
+
+class ProcessBound(CopiedByAttribute):
+    """An object that cannot pass to another process, such as a lock. Pickling it raises TypeError with advice."""
+
+    def _is_process_bound(self) -> bool:
+        """Returns whether pickling must fail. A subclass may allow it for an object that has not been used yet."""
+        return True
+
+    def __getstate__(self) -> object:
+        if self._is_process_bound():
+            name = type(self).__name__
+            raise TypeError(
+                f"cannot pickle this {name} object, because it belongs to one process: "
+                f"pass the client instead, and create the {name} object in the worker"
+            )
+        return super().__getstate__()

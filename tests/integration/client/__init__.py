@@ -1,0 +1,1 @@
+"""The Python client in applications with several processes."""
