@@ -28,6 +28,7 @@ FLAGS_OF_OTHER_PROGRAMS = {
     "--enable-optimizations": "CPython's",
     "--events": "the fleet benchmarks'",
     "--health-retries": "Docker's",
+    "--internal": "Docker's",
     "--network": "Docker's",
     "--no-build-isolation": "pip's",
     "--preload": "gunicorn's",

@@ -1,0 +1,1 @@
+"""Unit tests of the announcer for Docker and Podman containers."""
