@@ -21,12 +21,15 @@ from urllib.parse import urlsplit
 import requests
 from acme import challenges, client, errors, messages
 from josepy import json_util, jwa, jwk
+from requests.adapters import HTTPAdapter
+from urllib3.util import create_urllib3_context
 
 from kvstore.services.certificates import keys
 from kvstore.services.certificates.causes import classify
 from kvstore.services.certificates.schedule import Cause
 from kvstore.services.certificates.secret import Secret
 from kvstore.services.certificates.worker_process import AuthorityError, AuthoritySettings, Progress
+from kvstore.transport.tls.verification import with_rules_of_go
 from kvstore.version import VERSION
 
 TIMEOUT_S = 20
@@ -53,6 +56,20 @@ class _Network(client.ClientNetwork):
             self._add_nonce(response)
 
 
+class _Adapter(HTTPAdapter):
+    """Verifies the CA's server by the same rules on every version of Python. requests still supplies the roots."""
+
+    def init_poolmanager(self, *arguments: Any, **options: Any) -> None:
+        super().init_poolmanager(*arguments, ssl_context=_tls_context(), **options)
+
+    def proxy_manager_for(self, *arguments: Any, **options: Any) -> Any:
+        return super().proxy_manager_for(*arguments, ssl_context=_tls_context(), **options)
+
+
+def _tls_context() -> ssl.SSLContext:
+    return with_rules_of_go(create_urllib3_context())
+
+
 class _Renewal(messages.NewOrder):
     """An order that names the certificate to be replaced. Such an order is exempt from Let's Encrypt's rate limits."""
 
@@ -71,6 +88,7 @@ class Authority:
             user_agent=f"kvstore/{VERSION}",
             timeout=TIMEOUT_S,
         )
+        self._network.session.mount("https://", _Adapter())
         self._network.session.hooks["response"] += [self._record_response, self._network.keep_nonce]
         self._directory: messages.Directory | None = None
         self._account_key = ""  # the encrypted form of the key that signs requests

@@ -14,6 +14,7 @@ from kvstore.client import Client
 from kvstore.services.certificates.records import ROOT, Records
 from kvstore.services.certificates.schedule import Observation
 from kvstore.services.certificates.secret import create_secret
+from tools.launcher.certificates import client_context
 from tools.launcher.cluster import Cluster, running_cluster
 from tools.launcher.pebble import Pebble, running_pebble
 from tools.launcher.ports import free_ports
@@ -181,7 +182,7 @@ class Relay:
 
     @contextlib.asynccontextmanager
     async def running(self):
-        self._trust = ssl.create_default_context(cafile=self.pebble.server_ca)
+        self._trust = client_context(self.pebble.server_ca)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(self.pebble.server_pair.cert, self.pebble.server_pair.key)
         runner = web.ServerRunner(web.Server(self.respond, access_log=None), shutdown_timeout=0.1)
