@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 from rich.console import Console
+from rich.markup import escape
 from rich.table import Table
 
 from kvstore.client import Client
@@ -45,7 +46,7 @@ def main(keep: bool, server: str) -> None:
     except KeyboardInterrupt:
         status = 130
     except (ProgramFailed, MissingRequirement) as problem:
-        console.print(f"[red]the demo failed:[/red] {problem}", highlight=False)
+        console.print(f"[red]the demo failed:[/red] {escape(str(problem))}", highlight=False, soft_wrap=True)
         status = 1
     sys.exit(status)
 

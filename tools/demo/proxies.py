@@ -14,7 +14,7 @@ from pathlib import Path
 
 from kvstore.services.routing.xds.bootstrap import Client, envoy
 from tools.launcher.ports import free_ports
-from tools.launcher.process import Program, Programs
+from tools.launcher.process import Program, ProgramFailed, Programs
 from tools.launcher.programs import KVCTL, find_program
 
 SERVICE = "demo"
@@ -29,6 +29,13 @@ class Proxy:
     configured: str = ""
     """The pattern of the line that the router logs when the proxy has accepted an instance, with %s for the instance's
     address. It is "" if the router logs no such line."""
+    server: Program | None = None  # None if the router is the proxy
+
+    def raise_if_exited(self) -> None:
+        """Raises ProgramFailed, with the program's last output, if the proxy or its router has exited."""
+        for program in (self.server, self.router):
+            if program is not None and program.status is not None:
+                raise ProgramFailed(f"{program.name} exited with status {program.status}:\n{program.tail()}")
 
 
 async def start_builtin(programs: Programs, environment: Mapping[str, str], _: Path) -> Proxy:
@@ -47,7 +54,7 @@ defaults
     timeout connect 1s
     timeout client 60s
     timeout server 60s
-frontend demo
+frontend public
     bind 127.0.0.1:{port}
     default_backend demo
 backend demo
@@ -66,12 +73,11 @@ async def start_haproxy(programs: Programs, environment: Mapping[str, str], fold
     (port,) = free_ports(1)
     socket, config = folder / "haproxy.sock", folder / "haproxy.cfg"
     config.write_text(HAPROXY.format(socket=socket, port=port))
-    await programs.start("haproxy", [program, "-db", "-f", str(config)])
+    server = await programs.start("haproxy", [program, "-db", "-f", str(config)])
     command = [*KVCTL, "route", "haproxy", f"--service={SERVICE}", f"--socket={socket}", "--backend=demo"]
     router = await programs.start("route haproxy", command, environment)
-    return Proxy(
-        "HAProxy", f"http://127.0.0.1:{port}/", router, configured="HAProxy: .*add server demo/kv:%s "
-    )
+    configured = "HAProxy: .*add server demo/kv:%s "
+    return Proxy("HAProxy", f"http://127.0.0.1:{port}/", router, configured, server)
 
 
 async def start_envoy(programs: Programs, environment: Mapping[str, str], folder: Path) -> Proxy | None:
@@ -86,8 +92,8 @@ async def start_envoy(programs: Programs, environment: Mapping[str, str], folder
     command = [*KVCTL, "route", "xds", f"--service={SERVICE}", *listening]
     router = await programs.start("route xds", command, environment)
     flags = ["-c", str(config), "--use-dynamic-base-id", "--concurrency", "1", "-l", "error"]
-    await programs.start("envoy", [program, *flags])
-    return Proxy("Envoy", f"http://127.0.0.1:{port}/", router)
+    server = await programs.start("envoy", [program, *flags])
+    return Proxy("Envoy", f"http://127.0.0.1:{port}/", router, server=server)
 
 
 async def start_all(programs: Programs, environment: Mapping[str, str], folder: Path) -> list[Proxy]:

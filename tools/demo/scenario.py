@@ -68,7 +68,15 @@ class Demo:
         return self.proxies[0].url
 
     async def run(self) -> None:
+        """Runs all steps. Raises ProgramFailed if a proxy has exited, which explains any other failure."""
         await self._start_proxies()
+        try:
+            await self._run_steps()
+        finally:
+            for proxy in self.proxies:
+                proxy.raise_if_exited()
+
+    async def _run_steps(self) -> None:
         async with self._load(client_count=1) as requests:
             await self._announce_all(requests)
         async with self._load() as requests:
