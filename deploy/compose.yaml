@@ -7,7 +7,7 @@
 # Ports are published only on 127.0.0.1. Set WEB_PORT and KVSTORE_PORT to change them.
 x-kvstore: &kvstore
   image: kvstore
-  build: ..
+  pull_policy: never
   restart: unless-stopped
 
 x-environment: &environment
@@ -54,6 +54,9 @@ x-web: &web
 services:
   n1:
     <<: *kvstore
+    # Only this service builds the image: with the containerd image store, concurrent builds of one tag fail. Keep it
+    # first, because docker-compose 1.29 ignores pull_policy, and looks for the images in the order of this file.
+    build: ..
     hostname: n1
     ports: ["127.0.0.1:${KVSTORE_PORT:-2379}:2379"]
     volumes: ["n1:/data"]
