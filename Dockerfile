@@ -9,6 +9,9 @@
 #
 # Without a network: python -m pip download -d wheels '.[acme,compile,dns,docker,hcl,s3,template,xds]' setuptools wheel, and then
 #   docker build -t kvstore --build-arg PIP_NO_INDEX=1 --build-arg PIP_FIND_LINKS=/src/wheels .
+#
+# Users copy /opt/kvstore into their own images (docs/how-to/containers.md). It works there only with the same version of
+# Python, and it is built on Debian 12 so that it also loads with that release's C library.
 FROM python:3.11-bookworm AS build
 ARG PIP_NO_INDEX
 ARG PIP_FIND_LINKS
@@ -23,10 +26,11 @@ RUN mkdir -p /built \
     && install -m 755 deploy/image/entrypoint deploy/image/healthcheck /opt/kvstore/bin/ \
     && ln -s kvstore /opt/kvstore/bin/etcd && ln -s kvctl /opt/kvstore/bin/etcdctl
 
-FROM python:3.11-slim-bookworm
+FROM python:3.11-slim-trixie
 COPY --from=build /opt/kvstore /opt/kvstore
 RUN groupadd --system --gid 2379 kvstore \
     && useradd --system --uid 2379 --gid kvstore --home-dir /data --create-home kvstore \
+    && chmod 755 /data \
     && ln -s /data /var/lib/kvstore-up
 USER kvstore
 WORKDIR /data
