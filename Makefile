@@ -24,7 +24,7 @@ ALL_CORES := -n $(WORKERS) --dist worksteal
 # Without the unit tests, a worker waits half of the time.
 WAITING_TESTS := -n $(shell expr 2 \* $$(nproc)) --dist worksteal
 
-VERIFY := simulation members bugs crash archive differential generated cluster operations conformance takeover abuse routing python console compiled previous speed containers packages minimal
+VERIFY := simulation members bugs crash archive differential generated cluster operations conformance takeover abuse routing python console compiled previous speed containers packages minimal current
 .PHONY: chaos help venv conda-programs compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel test-unprivileged coverage verify $(VERIFY:%=verify-%) programs bench \
 	ready-to-routed clean
 
@@ -296,7 +296,7 @@ verify-generated: $(STAMP) ## run the property tests with new examples, and fuzz
 
 verify-cluster: $(STAMP) ## kill, partition, upgrade and grow real clusters under load; needs root
 	DEPTH=$(or $(DEPTH),3) $(PYTEST) tests/integration/cluster tests/integration/backup tests/integration/kvctl \
-		tests/integration/hosts tests/integration/up tests/compat/stored tests/compat/released $(ALL_CORES)
+		tests/integration/client tests/integration/hosts tests/integration/up tests/compat/stored tests/compat/released $(ALL_CORES)
 	$(PYTEST) tests/system/surroundings tests/system/chaos
 
 verify-operations: $(STAMP) ## take 30 seeded walks over an operator's actions on real hosts; needs root (30 minutes)
@@ -351,6 +351,11 @@ verify-packages: $(STAMP) ## test the units, the Debian package and cloud-init u
 
 verify-minimal: $(STAMP) ## run `make demo test` as an ordinary user on a minimal Debian 12; needs root; TESTS=… selects some
 	$(RUN) -m tests.system.minimal demo test $(if $(TESTS),TESTS="$$TESTS")
+
+verify-current: $(STAMP) $(CONDA) ## test with the newest Docker, Podman, proxies, systemd and Python; needs root (25 minutes); PARTS="routers units" selects some
+	$(PYTEST) tests/integration/routing/shipped/test_configurations.py $(ALL_CORES) # with this host's proxies, the oldest supported
+	haproxy -v | head -1; nginx -v; caddy version
+	$(RUN) -m tests.system.current $(PARTS)
 
 programs: $(STAMP) ## run Flask, FastAPI, a notebook, kubeadm (KUBEADM=PATH) and Patroni on kvstore; KUBERNETES=DIR adds its API servers; SERVER=etcd runs them on etcd, SERVER=succession on etcd and then kvstore
 	$(RUN) -m tests.compat.programs.frameworks

@@ -34,6 +34,7 @@ jobs:
           - containers
           - packages
           - minimal
+          - current
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:

@@ -12,7 +12,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.system.containers.image import base_archive
+from tests.system.debian import base_archive
 from tests.system.installed import as_repository, copy_tracked
 from tools.launcher.programs import require_program, require_root
 
@@ -26,7 +26,7 @@ INHERITED = ("PIP_INDEX_URL", "PIP_DEFAULT_TIMEOUT", "https_proxy", "no_proxy")
 
 def install(root):
     """Creates the system in a directory, with the user and the user's copy of the tree."""
-    subprocess.run(["tar", "-C", root, "-xf", base_archive(PACKAGES)], check=True)
+    subprocess.run(["tar", "-C", root, "-xf", base_archive(PACKAGES, "bookworm")], check=True)
     for name in ("python", "python3"):  # base_archive() adds these links, which Debian does not have
         (root / "usr/local/bin" / name).unlink()
     for name in ("etc/hosts", "etc/resolv.conf", CA_BUNDLE):

@@ -97,7 +97,11 @@ def running_pebble(
         "externalAccountMACKeys": eab_keys,
     }
     (folder / "pebble.json").write_text(json.dumps({"pebble": settings}))
-    resolver = [require_program("pebble-challtestsrv"), f"-dns01={dns}", f"-management={dns_management}"]
+    resolver = [
+        require_program("pebble-challtestsrv"),
+        f"{dns_flag()}={dns}",
+        f"-management={dns_management}",
+    ]
     resolver += ["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6="]
     pebble = ["env", *(f"{name}={value}" for name, value in _ENVIRONMENT.items()), require_program("pebble")]
     pebble += [f"-config={folder / 'pebble.json'}", f"-dnsserver={dns}"]
@@ -113,6 +117,14 @@ def running_pebble(
         root = folder / "pebble-root.pem"
         root.write_bytes(_curl(enter, "--cacert", str(authority.cert), f"https://{management}/roots/0"))
         yield Pebble(processes[-1], authority.cert, pair, root, dns, f"http://{dns_management}", enter)
+
+
+def dns_flag() -> str:
+    """Returns the flag for the DNS server's address, which Pebble 2.10 has renamed."""
+    usage = subprocess.run(
+        [require_program("pebble-challtestsrv"), "-help"], capture_output=True, check=False
+    )
+    return "-dnsserver" if b"-dnsserver" in usage.stderr else "-dns01"
 
 
 def _curl(enter: Sequence[str], *arguments: str) -> bytes:

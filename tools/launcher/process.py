@@ -250,6 +250,10 @@ class Programs:
                 await program.stop()
                 program.new_lines()  # reads the rest before the log is removed
 
+    def named(self, name: str) -> list[Program]:
+        """Returns the programs that were started with this name."""
+        return [program for program in self._programs if program.name == name]
+
     async def start(
         self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None
     ) -> Program:

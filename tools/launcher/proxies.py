@@ -6,6 +6,7 @@ A new proxy needs a class here and an entry in PROXIES. tests/integration/routin
 from __future__ import annotations
 
 import json
+import re
 import signal
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
@@ -30,11 +31,19 @@ from tools.launcher.routing import ROOT, Environment
 from tools.launcher.waiting import until
 
 
+def proxy_version(name: str) -> tuple[int, ...]:
+    """Returns the version of the installed caddy, haproxy or nginx, such as (2, 6, 2)."""
+    command = [require_program(name), "version" if name == "caddy" else "-v"]
+    output = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
+    return tuple(map(int, re.findall(r"\d+(?:\.\d+)+", output)[0].split(".")))
+
+
 def caddyfile_template(tree: Path = ROOT) -> str:
-    """Returns deploy/https/Caddyfile.j2, adapted as the guide says if the installed Caddy is Debian 12's."""
+    """Returns deploy/https/Caddyfile.j2, adapted as the guide says if the installed Caddy is 2.6.2."""
     text = (tree / "deploy/https/Caddyfile.j2").read_text()
-    is_old = subprocess.check_output([require_program("caddy"), "version"], text=True).startswith("2.6.2")
-    return text.replace("request_buffers 64KiB", "buffer_requests\nmax_buffer_size 64KiB") if is_old else text
+    is_old = proxy_version("caddy") == (2, 6, 2)
+    old_lines = "buffer_requests\n\t\t\t\tmax_buffer_size 64KiB"
+    return text.replace("request_buffers 64KiB", old_lines) if is_old else text
 
 
 def traefik_certificate_flag(folder: Path) -> str:

@@ -47,8 +47,10 @@ async def test_requests_are_routed_by_host_and_path(env, client, tmp_path):
     await proxy.start()
     await proxy.route()
     async with sites.all_sites(env.endpoint):
-        odd_hosts = [("shop.example/api", "/", 404), ("shop@backend", "/", 404), (".apps.example", "/", 404)]
-        await sites.check_matching(proxy.url, sites.CASES + odd_hosts)
+        await sites.check_matching(proxy.url, [*sites.CASES, (".apps.example", "/", 404)])
+        async with aiohttp.ClientSession() as session:
+            for host in ("shop.example/api", "shop@backend"):  # HAProxy 3.4 itself rejects these with 400.
+                assert await sites.responder(session, proxy.url, host, "/") in (400, 404)
         await sites.check_adding_a_site(client, proxy.url)
 
 

@@ -21,7 +21,7 @@ from tools.launcher.certificates import Authority, client_context
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Program
 from tools.launcher.programs import MissingRequirement, require_program, require_root
-from tools.launcher.proxies import Envoy, Haproxy, caddyfile_template, traefik_certificate_flag
+from tools.launcher.proxies import Envoy, Haproxy, caddyfile_template, proxy_version, traefik_certificate_flag
 from tools.launcher.waiting import until
 
 
@@ -177,9 +177,10 @@ async def start_nginx(env, folder, https=False, one_service=False, zone=""):
         ca_file, pair = certificate(folder)
         listen = {"listen 80": f"listen 127.0.0.1:{redirect_port}"}
         additions = {**listen, "listen 443": f"listen 127.0.0.1:{port}", **guide_paths(pair)}
-        text = replaced(
-            text, {"    listen 8080;\n": replaced(snippet("route-nginx", "listen 443"), additions)}
-        )
+        lines = replaced(snippet("route-nginx", "listen 443"), additions)
+        if proxy_version("nginx") < (1, 25, 1):  # as the guide says
+            lines = re.sub(r"ssl;\s+http2 on;", "ssl http2;", lines)
+        text = replaced(text, {"    listen 8080;\n": lines})
         default_site = debian_default("/etc/nginx/sites-available/default")
         (folder / "default").write_text(replaced(default_site, {**listen, "listen [::]:80": "# "}))
         replacements = {
@@ -214,13 +215,19 @@ async def start_nginx(env, folder, https=False, one_service=False, zone=""):
     return SiteProxy(port, router, reload, ca_file, redirect_port if https else None)
 
 
+def caddy_access_rules():
+    """Returns the access rules of the guide, adapted to the installed Caddy as the guide says."""
+    rules = snippet("restrict-access", "remote_ip")
+    return rules.replace("basic_auth", "basicauth") if proxy_version("caddy") < (2, 8) else rules
+
+
 async def start_caddy(env, folder, https=False, more=""):
     """The shipped template always has TLS, here from Caddy's own certificate authority. `more` is appended to the
     template.
     """
     caddy = require_program("caddy")
     admin, dns, redirect_port, port = free_ports(4)
-    options = f"local_certs\ndefault_bind 127.0.0.1\nhttp_port {redirect_port}\nhttps_port {port}"
+    options = f"local_certs\n\tdefault_bind 127.0.0.1\n\thttp_port {redirect_port}\n\thttps_port {port}"
     # replaced() fails if the email line is missing, so Caddy never contacts a public certificate authority.
     replacements = {"# email you@example.com": options, ":2019": f":{admin}", ":8053": f":{dns}"}
     template, output = folder / "Caddyfile.j2", folder / "Caddyfile"

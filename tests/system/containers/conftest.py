@@ -2,6 +2,7 @@
 set, as it is in `make verify-containers`."""
 
 import os
+from pathlib import Path
 
 import pytest
 
@@ -12,6 +13,17 @@ from tools.launcher.programs import require_root
 from tools.launcher.routing import environment
 
 collect_ignore_glob = [] if os.environ.get("CONTAINERS") else ["test_*.py"]
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """With `--dist loadgroup`, keeps the tests that share an engine in one worker, because each engine builds the
+    image."""
+    for item in items:
+        if item.path.parent == Path(__file__).parent:
+            item.add_marker(
+                pytest.mark.xdist_group("engine" if "engine" in item.fixturenames else item.path.stem)
+            )
 
 
 @pytest.fixture(scope="session")

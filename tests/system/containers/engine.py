@@ -32,9 +32,7 @@ class Engine:
         self._docker = require_program("docker")
         self._dockerd = require_program("dockerd")
         self._process = None
-        # Use the classic builder, which needs neither a plugin nor a network.
-        self.environment = {**os.environ, "DOCKER_HOST": self.url, "DOCKER_BUILDKIT": "0"}
-        self.environment["DOCKER_CONFIG"] = str(folder / "config")
+        self.environment = {**os.environ, "DOCKER_HOST": self.url, "DOCKER_CONFIG": str(folder / "config")}
 
     def start(self):
         """Starts the engine, and waits until it responds."""

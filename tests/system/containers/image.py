@@ -1,62 +1,87 @@
 """Builds the project's image without an image registry.
 
-The base image is built from Debian packages, and tagged with the names that the Dockerfile expects. The dependencies
-are installed from downloaded wheels. The base and the wheels are cached in .cache, and rebuilt when their package lists
-change.
+Stand-ins for the base images are built from Debian packages, and tagged with the names that the Dockerfile expects. The
+dependencies are installed from downloaded wheels. The systems and the wheels are cached in .cache, and rebuilt when
+their package lists change.
 """
 
-import hashlib
 import os
 import re
 import shutil
-import subprocess
 import sys
+import sysconfig
 import tempfile
-import threading
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from tests.system.debian import CACHE, base_archive, digest, exclusive, run
 from tests.system.installed import copy_tracked
-from tools.launcher.programs import require_program
+from tools.launcher.programs import MissingRequirement
 
 ROOT = Path(__file__).parents[3]
-CACHE = ROOT / ".cache" / "containers"
-BASE, BUILD_BASE = "python:3.11-slim-bookworm", "python:3.11-bookworm"
+RUNNING_PYTHON = sysconfig.get_python_version()
+PYTHON = "3.11"
+"""The version of Python in the image."""
+BASE, BUILD_BASE = f"python:{PYTHON}-slim-trixie", f"python:{PYTHON}-bookworm"
+OLDER_BASE = f"python:{PYTHON}-slim-bookworm"
+"""A base on which users' own images copy /opt/kvstore."""
 HAPROXY = "haproxy:2.8"
 IMAGE = "kvstore"
-PACKAGES = "python3,python3-venv,python3-pip,ca-certificates,haproxy,gcc,libc6-dev,python3-dev"
+BUILD_PACKAGES = "python3,python3-venv,python3-pip,ca-certificates,haproxy,gcc,libc6-dev,python3-dev"
+RUNTIME_PACKAGES = "ca-certificates,libexpat1,libffi8,libsqlite3-0,libssl3t64,netbase"
+# Debian 13 has no Python 3.11. As in the official image, the interpreter uses Debian 13's OpenSSL and C library.
+BASE_DOCKERFILE = f"""\
+FROM debian:trixie
+COPY --from={BUILD_BASE} /usr/bin/python{PYTHON} /usr/bin/python3
+COPY --from={BUILD_BASE} /usr/lib/python{PYTHON} /usr/lib/python{PYTHON}
+"""
+HAPROXY_DOCKERFILE = f"""\
+FROM {BUILD_BASE}
+CMD ["haproxy", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]
+"""
 EXTRAS = re.findall(r"whl\)\[(.*)\]", (ROOT / "Dockerfile").read_text())[0].split(",")
 
 
 def build_all(engine):
-    """Builds the images BASE, BUILD_BASE, HAPROXY and IMAGE."""
-    download_thread = threading.Thread(target=wheels)
-    download_thread.start()
-    archive = base_archive()
-    with archive.open("rb") as content:
-        docker = [require_program("docker"), "import", "-", BASE]
-        subprocess.run(docker, stdin=content, env=engine.environment, check=True, timeout=300)
-    engine.docker("tag", BASE, BUILD_BASE)
+    """Builds the base images and IMAGE. The build has no network, as the Dockerfile's first comment describes."""
+    build_bases(engine)
     with tempfile.TemporaryDirectory() as folder:
-        (Path(folder) / "Dockerfile").write_text(
-            f'FROM {BASE}\nCMD ["haproxy", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]\n'
-        )
-        engine.docker("build", "--network=none", "--tag", HAPROXY, folder)
-    download_thread.join()
-    with tempfile.TemporaryDirectory() as folder:
-        build(engine, Path(folder))
+        copy_with_wheels(Path(folder))
+        options = ["--build-arg=PIP_NO_INDEX=1", "--build-arg=PIP_FIND_LINKS=/src/wheels"]
+        engine.docker("build", "--network=none", *options, "--tag", IMAGE, folder, timeout_s=900.0)
 
 
-def build(engine, folder):
-    """Builds the image from the project's Dockerfile without a network, as the Dockerfile's first comment describes."""
-    for name in ("Dockerfile", ".dockerignore", "pyproject.toml", "setup.py", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, folder)
-    for name in ("kvstore", "raft", "deploy"):
-        shutil.copytree(ROOT / name, folder / name)
-    shutil.copytree(wheels(), folder / "wheels")
-    project_wheel(folder / "wheels")
-    options = ["--build-arg=PIP_NO_INDEX=1", "--build-arg=PIP_FIND_LINKS=/src/wheels"]
-    engine.docker("build", "--network=none", *options, "--tag", IMAGE, str(folder), timeout_s=900.0)
+def download():
+    """Fills the cache, and returns the paths of the archives of Debian 12 and Debian 13."""
+    with ThreadPoolExecutor() as pool:
+        bookworm = pool.submit(base_archive, BUILD_PACKAGES, "bookworm")
+        trixie = pool.submit(base_archive, RUNTIME_PACKAGES, "trixie")
+        wheels(PYTHON)
+        return bookworm.result(), trixie.result()
+
+
+def build_bases(engine):
+    """Builds the images BASE, BUILD_BASE, OLDER_BASE and HAPROXY."""
+    for archive, image in zip(download(), (BUILD_BASE, "debian:trixie")):
+        engine.docker("import", str(archive), image, timeout_s=300.0)
+    engine.docker("tag", BUILD_BASE, OLDER_BASE)
+    build_from_text(engine, BASE, BASE_DOCKERFILE)
+    build_from_text(engine, HAPROXY, HAPROXY_DOCKERFILE)
+
+
+def build_from_text(engine, image, dockerfile):
+    """Builds an image from the text of a Dockerfile that needs no other file."""
+    with tempfile.TemporaryDirectory() as folder:
+        (Path(folder) / "Dockerfile").write_text(dockerfile)
+        engine.docker("build", "--network=none", "--tag", image, folder, timeout_s=300.0)
+
+
+def copy_with_wheels(folder):
+    """Copies the working tree to `folder`, and puts the wheels of the project and its dependencies into wheels/."""
+    copy_tracked(folder)
+    shutil.copytree(wheels(PYTHON), folder / "wheels")
+    project_wheel(folder / "wheels", PYTHON)
 
 
 def build_compiled(engine, folder, image):
@@ -71,77 +96,42 @@ def build_compiled(engine, folder, image):
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     build = build.replace("-t kvstore", f"--network=none -t {image}")
     for command, timeout_s in ((fetch, 600.0), (build, 2400.0)):
-        _run(["sh", "-c", command], timeout_s, folder, {**engine.environment, "PATH": path})
+        run(["sh", "-c", command], timeout_s, folder, {**engine.environment, "PATH": path})
 
 
-def base_archive(packages=PACKAGES):
-    """Returns the path of a tar file with a minimal Debian, which has Python at the paths that the Dockerfile
-    expects."""
-    archive = CACHE / f"base-{_digest(packages)}.tar"
-    if archive.exists():
-        return archive
-    CACHE.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=CACHE) as folder:
-        root = Path(folder) / "root"
-        # A mount namespace, so that no mount is left behind.
-        command = ["unshare", "--mount", require_program("debootstrap")]
-        command += ["--variant=minbase", f"--include={packages}", "bookworm", str(root)]
-        _run(command, timeout_s=900.0)
-        for name in ("python", "python3"):
-            (root / "usr/local/bin" / name).symlink_to("/usr/bin/python3")
-        for marker in root.glob("usr/lib/python3*/EXTERNALLY-MANAGED"):
-            marker.unlink()
-        for cache_directory in ("var/cache/apt/archives", "var/lib/apt/lists"):
-            shutil.rmtree(root / cache_directory, ignore_errors=True)
-        unfinished = Path(folder) / "base.tar"
-        _run(["tar", "--one-file-system", "-C", str(root), "-cf", str(unfinished), "."], timeout_s=120.0)
-        unfinished.rename(archive)
-    return archive
-
-
-def wheels():
-    """Returns a directory with the wheels of all of the image's dependencies, and downloads them on first use."""
+def wheels(python=RUNNING_PYTHON):
+    """Returns a directory with the wheels of all of the image's dependencies for a version of Python. Only that version
+    can download them, because pip evaluates environment markers for its own interpreter."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     requirements = [*project["build-system"]["requires"], *project["project"]["dependencies"]]
     for extra in EXTRAS:
         requirements += project["project"]["optional-dependencies"][extra]
-    folder = CACHE / f"wheels-{_digest(*requirements)}"
-    if not folder.exists():
-        CACHE.mkdir(parents=True, exist_ok=True)
+    folder = CACHE / f"wheels-{python}-{digest(*requirements)}"
+    with exclusive(folder):
+        if folder.exists():
+            return folder
+        if python != RUNNING_PYTHON:
+            raise MissingRequirement(
+                f"the image needs Python {python}: run `make clean venv PYTHON=python{python}`"
+            )
         with tempfile.TemporaryDirectory(dir=CACHE) as unfinished:
             pip = [sys.executable, "-m", "pip", "download", "--quiet", "--only-binary=:all:"]
-            _run([*pip, "--dest", f"{unfinished}/wheels", *requirements], timeout_s=300.0)
+            run([*pip, "--dest", f"{unfinished}/wheels", *requirements], timeout_s=300.0)
             (Path(unfinished) / "wheels").rename(folder)
     return folder
 
 
-def project_wheel(folder):
+def project_wheel(folder, python=RUNNING_PYTHON):
     """Puts the project's wheel into `folder`, and returns its path. The wheel is the newest compiled one from `make
     wheel` if dist/ has one, and otherwise a new uncompiled one."""
-    compiled = sorted((ROOT / "dist").glob("kvctl-*-cp311-*.whl"), key=lambda path: path.stat().st_mtime)
+    pattern = f"kvctl-*-cp{python.replace('.', '')}-*.whl"
+    compiled = sorted((ROOT / "dist").glob(pattern), key=lambda path: path.stat().st_mtime)
     if compiled:
         return Path(shutil.copy(compiled[-1], folder))
     with tempfile.TemporaryDirectory() as source:
         copy_tracked(Path(source))
         pip = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", f"--wheel-dir={folder}", source]
-        _run(pip, 300.0, environment={**os.environ, "KVSTORE_COMPILE": "0"})
+        pip += ["--no-index", f"--find-links={wheels(python)}"]
+        run(pip, 300.0, environment={**os.environ, "KVSTORE_COMPILE": "0"})
     (wheel,) = folder.glob("kvctl-*.whl")
     return wheel
-
-
-def _run(command, timeout_s, folder=None, environment=None):
-    """Runs a command, and asserts that it succeeds. After `timeout_s`, the command and its children are killed."""
-    result = subprocess.run(
-        ["timeout", "--signal=KILL", str(timeout_s), *command],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        cwd=folder,
-        env=environment,
-    )
-    assert result.returncode == 0, f"{' '.join(command[:3])}: {result.stdout[-3000:]}"
-
-
-def _digest(*parts):
-    return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:12]

@@ -23,6 +23,7 @@ from tools.launcher.waiting import wait_for
 HOME, RUNTIME_DIRECTORY = "/var/tmp/home", "/run/user/65534"
 PODMAN_SETTINGS = """
 containers.default_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]
+containers.pids_limit = 0 # The test host may not have the pids controller in cgroup v2.
 engine = { runtime = "runc", cgroup_manager = "cgroupfs", events_logger = "file" }
 network = { network_backend = "netavark", network_config_dir = "/var/tmp/home/networks" }
 """

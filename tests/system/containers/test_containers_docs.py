@@ -2,10 +2,12 @@
 
 import re
 
+import pytest
+
 from kvstore.services.readiness.docker.labels import FIELDS, PREFIX, SERVICE
 from tests.support.containers import docker, until_announced
 from tests.support.pages import run
-from tests.system.containers.image import ROOT
+from tests.system.containers.image import BASE, OLDER_BASE, ROOT
 from tools.code_blocks import blocks
 from tools.launcher.ports import free_ports
 
@@ -30,11 +32,12 @@ def test_commands_print_the_output_on_the_page(clean_engine, tmp_path):
     )
 
 
-async def test_custom_image_is_announced(clean_engine, env, tmp_path):
+@pytest.mark.parametrize("base", [BASE, OLDER_BASE])
+async def test_custom_image_is_announced(clean_engine, env, tmp_path, base):
     """Builds the page's Dockerfile. The application must run with the base image's Python, which has its packages."""
     (lines,) = [block.text for block in blocks(PAGE.read_text()) if block.language == "dockerfile"]
     port = str(free_ports(1)[0])
-    lines = lines.replace('"web"', f'"{env.service}"').replace("8000", port)
+    lines = lines.replace('"web"', f'"{env.service}"').replace("8000", port).replace(BASE, base)
     (tmp_path / "Dockerfile").write_text(lines)
     await docker(clean_engine, "build", "--tag=own", str(tmp_path))
     options = ["--detach", "--name=own", "--network=host", f"--env=KVCTL_ENDPOINTS={env.endpoint}"]

@@ -17,6 +17,7 @@ from tests.system.containers.hosts import new_namespaces
 from tests.system.containers.image import BASE, ROOT, build_all
 from tools.code_blocks import blocks
 from tools.launcher.certificates import Authority
+from tools.launcher.pebble import dns_flag
 from tools.launcher.programs import require_program, require_root
 from tools.launcher.proxies import caddyfile_template
 from tools.launcher.waiting import wait_for
@@ -135,7 +136,7 @@ def host(tmp_path):
         disabled_listeners = ["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6="]
         stack.enter_context(
             tutorial_host.running(
-                resolver, "-dns01=127.0.0.1:8054", "-management=127.0.0.1:8055", *disabled_listeners
+                resolver, f"{dns_flag()}=127.0.0.1:8054", "-management=127.0.0.1:8055", *disabled_listeners
             )
         )
         stack.enter_context(tutorial_host.running(pebble, "-config=pebble.json", "-dnsserver=127.0.0.1:8054"))

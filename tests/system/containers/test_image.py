@@ -29,7 +29,10 @@ def test_member_in_a_container_is_healthy_and_keeps_its_data(clean_engine):
     wait_for(lambda: health(clean_engine, "first") == "healthy", "the member to be healthy")
     exec_kvctl = ["exec", "first", "kvctl", f"--endpoints=127.0.0.1:{client}"]
     assert clean_engine.docker(*exec_kvctl, "put", "greeting", "hello") == "OK"
-    assert clean_engine.docker("exec", "first", "id", "-un") == "kvstore"
+    assert (
+        clean_engine.docker("exec", "first", "id")
+        == "uid=2379(kvstore) gid=2379(kvstore) groups=2379(kvstore)"
+    )
     clean_engine.docker("stop", "first")
     assert clean_engine.docker("inspect", "--format", "{{.State.ExitCode}}", "first") == "0"
     clean_engine.docker("run", "--detach", "--name=second", *options, "kvstore", *flags)
@@ -69,6 +72,12 @@ def test_image_is_a_drop_in_replacement_for_the_etcd_image(clean_engine, tmp_pat
     assert "`chown -R 2379`" in clean_engine.run_docker("logs", "refused").stderr
     clean_engine.docker("run", *options, f"--volume={tmp_path}:/etcd", "--user=0", "--name=etcd", *command)
     wait_for(lambda: health(clean_engine, "etcd") == "healthy", "etcdctl's health check to pass")
+
+
+def test_any_user_can_enter_the_working_directory(clean_engine):
+    assert (
+        clean_engine.docker("run", HOST_NETWORK, "--user=1000", "kvstore", "ls", "-d", "/data/.") == "/data/."
+    )
 
 
 def test_image_contains_only_its_sources(clean_engine):

@@ -251,7 +251,8 @@ async def test_only_containers_that_serve_get_traffic(site, tmp_path):
     await host.run("docker", "build", "--tag=labelled", str(tmp_path))
     (tmp_path / "Dockerfile").write_text('FROM labelled\nRUN ["sleep", "600"]')
     build = ["docker", "build", "--network=host", str(tmp_path)]
-    await site.programs.start("build", build, host.engine.environment)
+    # Only the classic builder runs its steps in containers that the engine lists.
+    await site.programs.start("build", build, host.engine.environment | {"DOCKER_BUILDKIT": "0"})
     await announcer.wait_line("is not announced: it is a step of an image build", timeout_s=WAIT_S)
 
     idle_command = ["sleep", "600"]

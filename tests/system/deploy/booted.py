@@ -12,7 +12,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from tests.system.containers.image import ROOT, base_archive, project_wheel
+from tests.system.containers.image import ROOT, project_wheel
+from tests.system.debian import base_archive, host_suite
 from tools.launcher.hosts import make_bridge, run_shell
 from tools.launcher.programs import require_program
 from tools.launcher.waiting import wait_for
@@ -114,9 +115,9 @@ def package(folder):
 
 @contextlib.contextmanager
 def system():
-    """Yields a Debian root file system, and removes it afterward."""
+    """Yields a root file system of this host's Debian release, for which package() builds. Removes it afterward."""
     with tempfile.TemporaryDirectory(prefix="kvm-") as name:
-        run_shell(f"tar -C {name} -xf {base_archive(PACKAGES)}")
+        run_shell(f"tar -C {name} -xf {base_archive(PACKAGES, host_suite())}")
         (Path(name) / "etc/hosts").write_text("127.0.0.1 localhost\n")
         yield Path(name)
 

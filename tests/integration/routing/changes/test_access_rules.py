@@ -12,7 +12,13 @@ from kvstore.client import Client
 from kvstore.services.routing.traefik_plan import safe_name
 from kvstore.shared.routes import claim_key, parse_route
 from tests.support.routing import sites
-from tests.support.routing.site_proxies import replaced, snippet, start_caddy, start_traefik
+from tests.support.routing.site_proxies import (
+    caddy_access_rules,
+    replaced,
+    snippet,
+    start_caddy,
+    start_traefik,
+)
 from tools.launcher.ports import free_ports
 from tools.launcher.programs import require_program
 from tools.launcher.waiting import until
@@ -97,7 +103,7 @@ async def check_deployments(client, url, private_paths=("/", "/api"), *, is_stic
 
 async def test_caddy_with_the_rules_of_the_guide(env, client, tmp_path):
     proxy, template = await start_caddy(env, tmp_path), tmp_path / "Caddyfile.j2"
-    rules = replaced(snippet("restrict-access", "remote_ip"), PLACEHOLDERS)
+    rules = replaced(caddy_access_rules(), PLACEHOLDERS)
     template.write_text(replaced(template.read_text(), {"# Add access rules here.": rules}))
     await until(lambda: OFFICE in (tmp_path / "Caddyfile").read_text(), "the rules to be rendered")
     await check_deployments(client, proxy.url)

@@ -1,0 +1,1 @@
+"""Tests of the proxy configurations and the demo that the project ships."""

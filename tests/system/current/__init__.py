@@ -1,0 +1,1 @@
+"""Runs the existing tests with the newest programs of Debian sid, Debian experimental and conda-forge."""
