@@ -18,8 +18,8 @@ CONDA_PACKAGES = ("python", "pip", "caddy", "nginx", "docker-cli", "docker-compo
 FROM_EXPERIMENTAL = ("haproxy", "nginx", "podman", "netavark", "aardvark-dns")
 """apt takes one of these packages from sid while experimental does not have it."""
 ADDITIONAL_PACKAGES = ("crun", "docker-buildx", "docker-cli", "netbase", "passt", "procps", "tzdata")
-OMITTED_PACKAGES = """chromium chromium-driver default-jdk-headless etcd-client lego libnss3-tools nginx-light nodejs npm
-    postgresql prometheus wrk""".split()
+OMITTED_PACKAGES = """chromium chromium-driver default-jdk-headless etcd-client lego libnss3-tools nginx-light
+    nodejs npm postgresql prometheus wrk""".split()
 """The tests that run here do not need these packages."""
 CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 APT_SETTINGS = ("Acquire::http", "Acquire::https", "Acquire::Check-Date", "Acquire::Check-Valid-Until")
@@ -56,6 +56,8 @@ class Root:
             return
         shutil.rmtree(self.path, ignore_errors=True)
         self.path.mkdir(parents=True)
+        for archive in debian.CACHE.glob("sid-*"):  # the systems that the tests of the units boot
+            archive.unlink()
         debian.bootstrap(self.path, "sid", "ca-certificates")
         self._write("/usr/sbin/policy-rc.d", "#!/bin/sh\nexit 101\n", 0o755)  # starts no daemon
         self._write("/usr/local/sbin/dockerd", DOCKERD, 0o755)
