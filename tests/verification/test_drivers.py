@@ -106,7 +106,7 @@ RUN_ELSEWHERE = {
     "tests.simulation.raft.page",  # by test_the_pages_of_the_site_are_built
     "tools.site",  # likewise
 }
-ONLY_IMPORTED = {"tests.system.minimal"}  # Even its shortest run installs Debian.
+ONLY_IMPORTED = {"tests.system.current", "tests.system.minimal"}  # Even their shortest runs install Debian.
 
 
 def run_python(*arguments, status=0):
