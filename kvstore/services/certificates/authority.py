@@ -22,7 +22,7 @@ import requests
 from acme import challenges, client, errors, messages
 from josepy import json_util, jwa, jwk
 from requests.adapters import HTTPAdapter
-from urllib3.util import create_urllib3_context
+from urllib3.util.ssl_ import create_urllib3_context
 
 from kvstore.services.certificates import keys
 from kvstore.services.certificates.causes import classify
@@ -57,7 +57,8 @@ class _Network(client.ClientNetwork):
 
 
 class _Adapter(HTTPAdapter):
-    """Verifies the CA's server by the same rules on every version of Python. requests still supplies the roots."""
+    """Verifies a private CA's server by the same rules on every version of Python. requests loads the CA's file into
+    the context. Some of its releases would not load the public roots, which do not need this adapter."""
 
     def init_poolmanager(self, *arguments: Any, **options: Any) -> None:
         super().init_poolmanager(*arguments, ssl_context=_tls_context(), **options)
@@ -88,7 +89,8 @@ class Authority:
             user_agent=f"kvstore/{VERSION}",
             timeout=TIMEOUT_S,
         )
-        self._network.session.mount("https://", _Adapter())
+        if settings.ca_file:
+            self._network.session.mount("https://", _Adapter())
         self._network.session.hooks["response"] += [self._record_response, self._network.keep_nonce]
         self._directory: messages.Directory | None = None
         self._account_key = ""  # the encrypted form of the key that signs requests
