@@ -18,14 +18,14 @@ from kvstore.client.recipes.election import Leadership
 from kvstore.client.rpc._hints import WarnsIfUnused
 from kvstore.client.threads import _shutdown
 from kvstore.client.threads.cancellation import spawn
-from kvstore.client.threads.pickling import ProcessBound
+from kvstore.client.threads.pickling import CloudpickleOnly
 from kvstore.shared.backoff import Backoff
 
 log = logging.getLogger("kvstore.client.jobs")
 Function = Callable[[Leadership], Awaitable[object]]
 
 
-class Job(ProcessBound, WarnsIfUnused):
+class Job(CloudpickleOnly, WarnsIfUnused):
     """A background job from `leader_job()` or `periodic_job()`. `async with` starts it on entry and stops it on exit.
     Closing the client or exiting the process also stops it. A forked process must call `start()` itself.
 
@@ -52,6 +52,9 @@ class Job(ProcessBound, WarnsIfUnused):
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         await self.stop()
+
+    def _is_process_bound(self) -> bool:
+        return self._runner is not None
 
     def start(self) -> Self:
         """Starts the job unless it is started already, and returns it immediately, even if the store is unavailable."""

@@ -29,9 +29,26 @@ class ProcessBound(CopiedByAttribute):
 
     def __getstate__(self) -> object:
         if self._is_process_bound():
-            name = type(self).__name__
-            raise TypeError(
-                f"cannot pickle this {name} object, because it belongs to one process: "
-                f"pass the client instead, and create the {name} object in the worker"
-            )
+            raise TypeError(f"cannot pickle {_advice(type(self).__name__)}")
         return super().__getstate__()
+
+
+class CloudpickleOnly(ProcessBound):
+    """An object with closures, which only cloudpickle (joblib, Dask) can send, and only before its first use. The
+    pickle module, which multiprocessing uses, raises PicklingError with the same advice as for an object in use."""
+
+    def __getstate__(self) -> object:
+        super().__getstate__()
+        # The pickle module fails at the first class that it cannot import, and puts its repr() into the error.
+        return {"_unimportable": _Unimportable(type(self).__name__, (), {"__module__": __name__})} | vars(
+            self
+        )
+
+
+class _Unimportable(type):
+    def __repr__(cls) -> str:
+        return _advice(cls.__name__)
+
+
+def _advice(name: str) -> str:
+    return f"this {name} object (pass the client instead, and create the {name} object in the worker)"

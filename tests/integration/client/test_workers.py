@@ -10,6 +10,7 @@ import pickle
 import threading
 from concurrent.futures import ProcessPoolExecutor
 
+import cloudpickle
 import pytest
 
 from kvstore import client as aio
@@ -187,7 +188,10 @@ def test_a_copy_keeps_a_received_view_open(client):
 
 def assert_is_rejected(bound):
     for each in bound, getattr(bound, "_of", bound):
-        with pytest.raises(TypeError, match=f"pass the client .* create the {type(bound).__name__} object"):
+        with pytest.raises(
+            (TypeError, pickle.PicklingError),
+            match=f"pass the client .* create the {type(bound).__name__} object",
+        ):
             pickle.dumps(each)
         assert vars(copy.copy(each)) == vars(each)
 
@@ -200,6 +204,16 @@ def test_locks_cannot_be_pickled(client):
         with lock:
             assert_is_rejected(lock)
             assert copy.copy(lock).token == lock.token
+
+
+def test_cloudpickle_passes_a_lock_or_job_only_before_it_is_used(client):
+    for each in client.lock("l"), client.semaphore("s", 2), client.leader_job("j", id):
+        with pytest.raises(pickle.PicklingError, match="pass the client"):
+            pickle.dumps(each)
+        with pickle.loads(cloudpickle.dumps(each)) as received:
+            assert type(received) is type(each)
+        with each, pytest.raises(TypeError, match="pass the client"):
+            cloudpickle.dumps(each)
 
 
 def test_leased_objects_can_be_pickled_only_before_they_are_used(client):
