@@ -25,6 +25,8 @@ ONLY_HOST_TTL_MS = 60_000
 Expiring sooner would gain nothing, because no other host can take the requests."""
 RETRY_S = 0.5
 """The longest pause in seconds after a failed check."""
+MAX_PORT_WARNINGS = 20
+"""How many services are warned about their other ports. The details for `kvctl status` must fit into one datagram."""
 UNVERIFIED = (
     "cannot tell whether the application listens, because the engine's port forwarder accepts every connection; "
     "set the label {prefix}check to a path, such as /"
@@ -176,13 +178,17 @@ class ContainerPlans:
     def _warn_of_other_ports(self) -> None:
         """Warns about each service that uses the default port although its container exposes other ports too."""
         exposed = {each.container.name: each.container.exposed for each in self._containers.running()}
-        for labels in self._desired.values():
+        ambiguous = [
+            labels
+            for labels in self._desired.values()
+            if not labels.port and exposed[labels.instance.name].total > 1
+        ]
+        for labels in ambiguous[:MAX_PORT_WARNINGS]:
             ports = exposed[labels.instance.name]
-            if not labels.port and (others := ports.describe_others()):
-                self._warnings[labels.instance.name].append(
-                    f"requests go to port {ports.default}, but the container also exposes {others}; "
-                    f"set the label {labels.prefix}port to the application's port"
-                )
+            self._warnings[labels.instance.name].append(
+                f"requests go to port {ports.default}, but the container also exposes {ports.describe_others()}; "
+                f"set the label {labels.prefix}port to the application's port"
+            )
 
     def _warn_of_shared_traffic(self) -> None:
         """Warns about each container that shares the requests of a route with another Compose project."""

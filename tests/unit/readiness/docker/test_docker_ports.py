@@ -7,7 +7,9 @@ import random
 
 import pytest
 
+from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.docker.description import read_container
+from kvstore.services.readiness.docker.plans import ContainerPlans
 from kvstore.shared.routes import Claim, RouteTable, parse_route
 from tests.support.depth import scaled
 from tests.support.fixtures.docker import HOST, containers_with, document, labelled, published, states
@@ -99,6 +101,23 @@ def test_the_status_warns_about_the_ports_that_are_not_used(keys, labels, others
     [site] = report["sites"]
     assert (site["state"], site["problems"]) == ("served", [])
     assert site["warnings"] == ([warning] if others else [])
+
+
+def test_the_warnings_of_many_containers_leave_room_for_the_other_details():
+    documents = [
+        exposing(
+            "80/tcp",
+            "443",
+            name=f"c{number}",
+            id=f"{number:064x}",
+            networks={"front": {"IPAddress": f"172.18.1.{number}"}},
+        )
+        for number in range(1, 51)
+    ]
+    plans = ContainerPlans(containers_with(*documents), lambda instance, check: Plan(instance, check=check))
+    assert len(plans()) == 50
+    entries = plans.details(lambda key: ("", None))["containers"]
+    assert sum("also exposes 443" in text for entry in entries for text in entry["warnings"]) == 20
 
 
 def read_as_released(exposed, ports, has_own_network):
