@@ -123,7 +123,7 @@ def test_every_driver_has_a_short_run():
     drivers = set(re.findall(r" -m ((?:tests|tools|benchmarks)\b[\w.]*)", commands))
     assert drivers == {run.module for run in RUNS.values()} | RUN_ELSEWHERE | ONLY_IMPORTED
     assert CHECKS.keys() <= RUNS.keys()
-    assert all(import_module(module).main for module in ONLY_IMPORTED)
+    assert import_module("tests.system.current.__main__").main and import_module("tests.system.minimal").main
 
 
 @pytest.mark.slow

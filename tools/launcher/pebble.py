@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tools.launcher.certificates import Authority, KeyPair
+from tools.launcher.certificates import Authority, KeyPair, client_context
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Process
 from tools.launcher.programs import require_program
@@ -46,7 +46,7 @@ class Pebble:
 
     def client_context(self) -> ssl.SSLContext:
         """Returns a TLS context that trusts the issued certificates."""
-        return ssl.create_default_context(cafile=self.root)
+        return client_context(self.root)
 
     def count(self, pattern: str) -> int:
         """Returns how many lines of Pebble's log match a regular expression."""

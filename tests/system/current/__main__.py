@@ -39,6 +39,7 @@ PARTS = {
     "readme": f"{PYTEST} -n 2 tests/system/python/test_readme.py",
     "configurations": f"{PYTEST} {PARALLEL} {CONFIGURATIONS} -m 'not deep'",
     "routers": f"""{from_conda("caddy", "nginx")}
+        groupadd --force nobody # the default group of conda-forge's nginx
         {PYTEST} {PARALLEL} --dist worksteal {CONFIGURATIONS} {ROUTER_TESTS} -k 'not (etcd or envoy or traefik)'""",
     "containers": f"""{CONTAINER_TESTS} {PARALLEL} --dist loadgroup tests/system/containers -m 'not deep' \
         --ignore tests/system/containers/test_one_server.py -k 'not chromium and not prometheus'""",
