@@ -11,6 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from tests.system.containers import image
 from tests.system.current.root import CONDA, Root
+from tests.system.debian import base_archive
+from tests.system.deploy import booted
 from tools.launcher.programs import MissingRequirement, require_root
 
 PYTEST = ".venv/bin/python -m pytest -q"
@@ -24,14 +26,17 @@ CONTAINER_TESTS = f"""CONTAINERS=1 ROUNDS=2 unshare --net \
     sh -ec 'ip link set lo up; sysctl -q net.ipv4.ip_forward=1; exec "$@"' - {PYTEST} --timeout 600"""
 CLI_PLUGINS = "/usr/local/lib/docker/cli-plugins"
 NEWEST_PYTHON = ".venv/newest"
+INSTALL_NEWEST = f"""[ -d {NEWEST_PYTHON} ] || {CONDA}/bin/python -m venv {NEWEST_PYTHON}
+    {NEWEST_PYTHON}/bin/pip install --quiet --editable '.[light]' --config-settings editable_mode=compat"""
 
 
 def from_conda(*programs):
     """Returns commands that make the rest of a script use these programs of conda-forge instead of Debian's."""
     # Links would not do, because conda-forge's nginx finds its files by the path that it was started with.
-    return f"""mkdir /run/bin; PATH="/run/bin:$PATH"
+    return f"""mount -t tmpfs -o mode=755 none /usr/local/bin
         for name in {" ".join(programs)}; do
-            printf '#!/bin/sh\\nexec {CONDA}/bin/%s "$@"\\n' $name >/run/bin/$name; chmod +x /run/bin/$name
+            printf '#!/bin/sh\\nexec {CONDA}/bin/%s "$@"\\n' $name >/usr/local/bin/$name
+            chmod +x /usr/local/bin/$name
         done"""
 
 
@@ -48,29 +53,30 @@ PARTS = {
         docker compose version
         {CONTAINER_TESTS} -n 2 --dist loadgroup tests/system/containers/test_{{compose,ports}}.py""",
     "units": f"{PYTEST} tests/system/deploy/test_{{systemd_units,systemd_boot,up_unit}}.py",
-    "client": f"""[ -d {NEWEST_PYTHON} ] || {CONDA}/bin/python -m venv {NEWEST_PYTHON}
-        {NEWEST_PYTHON}/bin/pip install --quiet --editable '.[light]' --config-settings editable_mode=compat
-        TEST_SERVERS=kvstore DEPTH=0.25 {NEWEST_PYTHON}/bin/python -m pytest -q {PARALLEL} --dist worksteal \
+    "client": f"""TEST_SERVERS=kvstore DEPTH=0.25 {NEWEST_PYTHON}/bin/python -m pytest -q {PARALLEL} --dist worksteal \
             -m 'not deep' tests/unit/client tests/integration/client tests/compat/conformance/client""",
 }
 """The script of each part. Envoy and Traefik are omitted, because the other suites use their current releases."""
 VERSIONS = f"""
 echo Debian sid and experimental:
 dpkg-query --show --showformat '  ${{Package}} ${{Version}}\\n' caddy docker-buildx docker-compose docker.io \
-    haproxy nginx openssl pebble podman python3 systemd
+    haproxy nginx openssl pebble podman systemd
+python3 --version | sed "s/^P/  p/"
 echo conda-forge:
 micromamba list --prefix {CONDA} | awk '$1 ~ /^(caddy|docker-.*|nginx|python)$/ {{ print "  " $1, $2 }}'
 """
 
 
 def prepare(root):
-    """Installs the system, and meanwhile downloads what the image is built from."""
+    """Installs the system and its Python environments, and meanwhile the systems that the tests start."""
     with ThreadPoolExecutor() as pool:
-        download = pool.submit(image.download)
+        downloads = [pool.submit(image.download)]
         root.install()
+        downloads.append(pool.submit(base_archive, booted.PACKAGES, "sid"))
         root.copy_tree()
-        root.run("make venv conda-programs").check_returncode()
-        download.result()
+        root.run(f"make venv conda-programs\n{INSTALL_NEWEST}").check_returncode()
+        for download in downloads:
+            download.result()
 
 
 def main(*names):
