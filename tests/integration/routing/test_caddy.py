@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.support.routing.clients import sending_requests, several_clients
-from tools.launcher.proxies import Caddy
+from tools.launcher.proxies import Caddy, proxy_version
 
 pytestmark = pytest.mark.deep
 STORES = ("kvstore",)  # other modules test the router's watch against both stores
@@ -20,14 +20,12 @@ def accepted_failures(clients):
     """Returns the failures of requests that Caddy had accepted.
 
     Caddy reopens its port for each change, and the kernel resets the connections that Caddy has not accepted yet.
-    Those resets (errno 104) are ignored. If Caddy has read a request, it responds or closes the connection without a
-    reset."""
-    failures = [failure for client in clients for failure in client.failures]
-    return [
-        failure
-        for failure in failures
-        if not re.search(r"(ConnectionResetError|ClientOSError)\(104,", failure)
-    ]
+    Those resets (errno 104) are ignored. Current versions of Go also close a connection without a response if its
+    request arrives during the reload (golang/go#75591). That is ignored except with Debian 12's Caddy."""
+    ignored = r"(ConnectionResetError|ClientOSError)\(104,"
+    if proxy_version("caddy") > (2, 6, 2):
+        ignored += "|ServerDisconnectedError"
+    return [failure for client in clients for failure in client.failures if not re.search(ignored, failure)]
 
 
 async def test_restarted_caddy_gets_its_upstreams_again(env, caddy):
