@@ -7,12 +7,12 @@ raises RequestFailed if the client reports an error.
 import asyncio
 import base64
 import contextlib
-import ssl
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.integration.routing.http2.site import HOSTS, run
+from tools.launcher.certificates import client_context
 from tools.launcher.programs import require_module, require_program
 
 
@@ -59,7 +59,7 @@ class Httpx:
     def connect(self, site, version):
         import httpx
 
-        trust = ssl.create_default_context(cafile=site.ca_file)
+        trust = client_context(site.ca_file)
         return httpx.AsyncClient(
             base_url=site.url, http2=version == "2", verify=trust, trust_env=False, timeout=60
         )

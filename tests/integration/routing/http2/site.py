@@ -4,13 +4,13 @@ import asyncio
 import contextlib
 import hashlib
 import random
-import ssl
 from dataclasses import dataclass, field
 
 import ngh2
 from aiohttp import web
 
 from tests.support.routing.instances import echo
+from tools.launcher.certificates import client_context
 from tools.launcher.programs import require_program
 from tools.launcher.waiting import until
 
@@ -80,7 +80,7 @@ class Site:
         )
 
     async def connect(self, window_bytes=1 << 30):
-        context = ssl.create_default_context(cafile=self.ca_file)
+        context = client_context(self.ca_file)
         context.set_alpn_protocols(["h2"])
         transport, client = await asyncio.get_running_loop().create_connection(
             Http2Client, "127.0.0.1", self.port, ssl=context, server_hostname=HOSTS[0]

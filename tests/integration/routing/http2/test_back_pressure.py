@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import ssl
 
 import aiohttp
 import pytest
@@ -15,6 +14,7 @@ from kvstore.services.routing.builtin.http2.codec import STREAM_WINDOW_BYTES
 from kvstore.services.routing.builtin.http2.stream import RESPONSE_S, active_streams
 from kvstore.services.routing.builtin.upstreams import Timeouts
 from tests.integration.routing.http2.site import DATA, digest
+from tools.launcher.certificates import client_context
 from tools.launcher.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -171,7 +171,7 @@ async def test_idle_streams_delay_no_request(small, caplog, path):
 @pytest.mark.parametrize("count", [54, 160])
 async def test_idle_websockets_count_with_what_they_hold(small, caplog, count):
     small.local.proxy.clients.max_memory_bytes = 10 << 20  # The page needs 6.5 MiB, and a WebSocket 38 KiB.
-    connector = aiohttp.TCPConnector(limit=0, ssl=ssl.create_default_context(cafile=small.ca_file))
+    connector = aiohttp.TCPConnector(limit=0, ssl=client_context(small.ca_file))
     async with aiohttp.ClientSession(connector=connector) as session:
         sockets = [await session.ws_connect(small.url + "/socket") for _ in range(count)]
         await asyncio.sleep(2 * CHECK_S)

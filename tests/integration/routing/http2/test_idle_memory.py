@@ -1,7 +1,6 @@
 """Idle connections count with what they hold, and make room for active visitors."""
 
 import asyncio
-import ssl
 from unittest.mock import Mock
 
 import aiohttp
@@ -12,6 +11,7 @@ from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.headers import NO_PROXIES
 from kvstore.services.routing.builtin.http2.malformed import PendingHeads
 from tests.support.routing import raw_http2 as h2
+from tools.launcher.certificates import client_context
 from tools.launcher.waiting import until
 
 
@@ -34,7 +34,7 @@ async def test_the_oldest_idle_connections_get_goaway_and_no_request_fails(start
 
 async def test_a_tls_connection_counts_at_most_80_kib_after_many_small_messages(start):
     site = await start()
-    connector = aiohttp.TCPConnector(ssl=ssl.create_default_context(cafile=site.ca_file))
+    connector = aiohttp.TCPConnector(ssl=client_context(site.ca_file))
     async with aiohttp.ClientSession(connector=connector) as session:
         for _ in range(20):
             async with session.get(site.url + "/bytes/1000", headers={"Cookie": "x" * 1000}) as response:
