@@ -12,8 +12,12 @@ granted TTL, and announcers renew accordingly.
 
 The replicated state records which stream holds an instance, as a session number (state/sessions.py). A broken stream
 that is detected late therefore cannot deregister an instance that another stream has taken over, even on another
-member. An announcement that was delayed on its way is rejected if its announcer has moved on to a later stream. One
-that was delayed after it was proposed is applied, and the later stream then gets LOST for its next renewal.
+member.
+
+An announcement that was delayed on its way is rejected if a later stream of its announcer has changed the instance.
+That check precedes the proposal, because a check in the state machine would need a new feature version, and prevent
+downgrades. If it misses a concurrent change, the later stream gets LOST for its next renewal, or the instance is
+deregistered when the earlier stream closes.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvstore.client import Client
+from kvstore.services.readiness.stream_machine import State
 from kvstore.services.readiness.streamed import StreamRegistration
 from kvstore.services.readiness.terms import Terms
 from kvstore.shared.instance import Instance, decode
@@ -159,20 +160,43 @@ async def test_a_member_without_a_quorum_keeps_its_connections(cluster, balancer
     await asyncio.to_thread(cluster.wait_equal)
 
 
-@pytest.mark.parametrize("newer_weight", [3, 1, None], ids=["changed", "changed back", "withdrawn"])
-async def test_an_announcement_that_the_network_delays_never_overwrites_a_newer_one(
+NEWER_WEIGHTS = pytest.mark.parametrize(
+    "newer_weight", [3, 1, None], ids=["changed", "changed back", "withdrawn"]
+)
+
+
+async def delay_an_announcement(balancer, registration, instance, newer_weight):
+    """Leaves weight 2 on a stalled connection, and returns when the newer request has been sent on a new stream."""
+    old_stream = registration._stream
+    await until(lambda: registration._machine.state is State.HELD, "the end of a renewal")
+    balancer.stall()
+    registration.hold(replace(instance, weight=2))
+    registration.hold(newer_weight and replace(instance, weight=newer_weight))
+    while registration._stream in (None, old_stream):
+        await asyncio.sleep(0)
+
+
+@NEWER_WEIGHTS
+async def test_an_announcement_that_the_network_delays_never_overwrites_a_confirmed_newer_one(
     balancer, observer, instance, newer_weight
 ):
-    newer = newer_weight and replace(instance, weight=newer_weight)
     async with announcer(balancer.endpoint, instance) as registration:
-        balancer.stall()
-        registration.hold(replace(instance, weight=2))
-        registration.hold(newer)
-        await until(lambda: len(balancer.links) == 2 and registration._stream, "the new stream")
-        await until(lambda: registration.announced == newer and not registration._machine.awaits_response)
+        await delay_an_announcement(balancer, registration, instance, newer_weight)
+        await until(lambda: registration._machine.state in (State.HELD, State.EMPTY), "the confirmation")
         balancer.resume()
         await asyncio.sleep(TTL_S + 1)  # The old connection closes meanwhile.
         assert await weights(observer, instance) == [*dict.fromkeys([1, newer_weight])]
+
+
+@NEWER_WEIGHTS
+async def test_an_announcement_that_arrives_together_with_a_newer_one_is_corrected(
+    balancer, observer, instance, newer_weight
+):
+    async with announcer(balancer.endpoint, instance) as registration:
+        await delay_an_announcement(balancer, registration, instance, newer_weight)
+        balancer.resume()
+        await asyncio.sleep(TTL_S + 1)
+        assert (await weights(observer, instance))[-1] == newer_weight
 
 
 async def test_a_withdrawal_leaves_a_frozen_member(cluster, instance):
