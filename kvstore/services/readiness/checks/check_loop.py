@@ -9,6 +9,9 @@ results are therefore judged twice:
     not ready    not ready    not ready
 
 The lenient judgment has no flap damping, and counts a slow or rate-limited check as a success.
+
+Staying in service and returning to it need different evidence: a withdrawn instance returns only with a sign of life.
+A hung instance would swallow the requests that a proxy can otherwise hold for a restarting sibling.
 """
 
 from __future__ import annotations
@@ -139,13 +142,14 @@ class CheckLoop:
         if answer.failure is Failure.RATE_LIMITED:
             return Condition.RATE_LIMITED
         # Without a route or an HTTP server, there is no sign of a site that would go down.
-        is_slow_site = answer.failure is Failure.SLOW_RESPONSE or (answer.is_timeout and self._is_routed)
+        is_slow_site = answer.is_timeout and (self._is_routed or answer.failure is not Failure.TIMEOUT)
         return Condition.SLOW if is_slow_site and self._lenient.state is State.READY else None
 
     async def _serve_unless_replaced(self, answer: Answer) -> None:
         if self._reported_state is State.READY:
             self._report_ready(self._impairment)
-        if await self._siblings.can_replace(self._impairment):
+        may_serve = self._reported_state is State.READY or answer.is_sign_of_life
+        if not may_serve or await self._siblings.can_replace(self._impairment):
             self._report_unready(answer)
             return
         self._report_ready(self._impairment)

@@ -24,6 +24,7 @@ class Failure(Enum):
     UNREACHABLE = auto()  # no route to the address
     TIMEOUT = auto()
     SLOW_RESPONSE = auto()  # a timeout after an HTTP server has accepted the connection
+    LATE_RESPONSE = auto()  # the same, but the server has meanwhile responded to an earlier check
     RATE_LIMITED = auto()  # HTTP status 429
     REJECTED = auto()  # an HTTP status with which servers reject an unknown Host header
 
@@ -39,7 +40,13 @@ class Answer:
 
     @property
     def is_timeout(self) -> bool:
-        return self.failure in (Failure.TIMEOUT, Failure.SLOW_RESPONSE)
+        return self.failure in (Failure.TIMEOUT, Failure.SLOW_RESPONSE, Failure.LATE_RESPONSE)
+
+    @property
+    def is_sign_of_life(self) -> bool:
+        """Whether the application works, even if it is late or rate-limited. An accepted connection proves nothing,
+        because the kernel also accepts connections for a hung process."""
+        return self.ok or self.failure in (Failure.LATE_RESPONSE, Failure.RATE_LIMITED)
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,7 +47,12 @@ KINDS = (
     *("file:PATH", "cmd:COMMAND", "notify", "none"),
 )
 _OUTPUT_BYTES = 2048
-_LENIENCY: dict[Failure | None, int] = {Failure.TIMEOUT: 1, Failure.SLOW_RESPONSE: 2, Failure.RATE_LIMITED: 3}
+_LENIENCY: dict[Failure | None, int] = {
+    Failure.TIMEOUT: 1,
+    Failure.SLOW_RESPONSE: 2,
+    Failure.LATE_RESPONSE: 3,
+    Failure.RATE_LIMITED: 4,
+}
 
 
 class NoProbe(Probe):

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import random
+from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -18,8 +19,8 @@ from tests.support.routing.announcements import stored, until_stored
 from tests.support.tcp_server import tcp_server
 from tools.launcher.waiting import until
 
-HUNG = 0
-CONDITIONS = {200: Condition.HEALTHY, 429: Condition.RATE_LIMITED, HUNG: Condition.SLOW}
+HUNG, LATE = 0, 1
+CONDITIONS = {200: Condition.HEALTHY, 429: Condition.RATE_LIMITED, LATE: Condition.SLOW}
 
 
 class Service:
@@ -28,12 +29,17 @@ class Service:
     def __init__(self, env, stack):
         self._env, self._stack = env, stack
         self.statuses = {}
+        self._check_counts = Counter()
 
     async def add(self, name, *, routes=("a.example",), instance_id=None, **policy):
         async def respond(reader, writer):
             await reader.readuntil(b"\r\n\r\n")
+            self._check_counts[name] += 1
             if self.statuses[name] == HUNG:
                 await reader.read()
+            elif self.statuses[name] == LATE:
+                await asyncio.sleep(0.6)
+                writer.write(b"HTTP/1.1 200 Late\r\n\r\n")
             else:
                 writer.write(b"HTTP/1.1 %d Status\r\n\r\n" % self.statuses[name])
 
@@ -47,6 +53,10 @@ class Service:
         pool.announce({instance.key: plan})
         await until(lambda: not pool.problem(instance.key) or (pool.registrations() and instance_id))
         return pool, plan
+
+    async def until_checked(self, name, count):
+        target = self._check_counts[name] + count
+        await until(lambda: self._check_counts[name] >= target, f"{count} checks of {name}")
 
     async def until_ready(self, **conditions):
         async def matches():
@@ -68,11 +78,11 @@ async def test_exactly_the_instances_in_the_best_condition_serve(service, routes
     generator, statuses = random.Random(len(routes)), service.statuses
     for name in "abc":
         await service.add(name, routes=routes)
-    has_failed = set()  # An instance that hangs after an error has shown no sign of life.
+    has_failed = set()  # An instance that is slow after an error is not excused.
     for _ in range(scaled(25)):
         for name in generator.sample("abc", generator.randint(1, 3)):
             statuses[name] = generator.choice(
-                [200, 429, 503] if name in has_failed else [200, 429, 503, HUNG, HUNG]
+                [200, 429, 503] if name in has_failed else [200, 429, 503, LATE, LATE]
             )
             if statuses[name] == 503:
                 has_failed.add(name)
@@ -80,6 +90,21 @@ async def test_exactly_the_instances_in_the_best_condition_serve(service, routes
         best = {name: one for name, one in working.items() if one == max(working.values())}
         await service.until_ready(**best)
         has_failed -= best.keys()
+
+
+@pytest.mark.slow
+async def test_hung_instance_returns_only_after_it_has_responded(env, service):
+    await service.add("a")
+    await service.add("b")
+    await until_stored(env, "a", "b")
+    service.statuses["a"] = HUNG
+    await until_stored(env, "b")
+    service.statuses["b"] = 503
+    await until_stored(env)
+    await service.until_checked("a", 3)
+    assert not (await stored(env))["a"].is_ready
+    service.statuses["a"] = LATE
+    await service.until_ready(a=Condition.SLOW)
 
 
 async def test_flap_damping_ends_when_the_sibling_fails(env, service):
