@@ -12,10 +12,15 @@ class Condition(IntEnum):
 
     SLOW = 0
     RATE_LIMITED = 1
-    HEALTHY = 2
+    FLAPPING = 2  # Announcers of 0.6.0 read it as HEALTHY, so it must rank above the other impairments.
+    HEALTHY = 3
 
 
-STORED_ANSWERS = {Condition.SLOW: "the check timed out", Condition.RATE_LIMITED: "the check is rate-limited"}
+STORED_ANSWERS = {
+    Condition.SLOW: "the check timed out",
+    Condition.RATE_LIMITED: "the check is rate-limited",
+    Condition.FLAPPING: "the check is flapping",
+}
 """The `answer` of a ready instance that is not healthy. Announcers of other versions compare these texts."""
 _CONDITIONS = {answer: condition for condition, answer in STORED_ANSWERS.items()}
 

@@ -117,3 +117,41 @@ def test_hung_instance_stays_out_until_it_responds_and_then_stays_in(play, sign)
     alone = [(answer, ALONE) for answer in (HUNG, UNCONNECTED, ERROR, HUNG, sign, HUNG, HUNG, HUNG)]
     serving = [step.condition is not None for step in play(replaced + alone)]
     assert serving == [True] * 2 + [False] * 7 + [True] * 4
+
+
+FLAPPING_POLICY = {"fall": 1, "max_flips": 2, "hold_s": 5.0, "flip_window_s": 30.0}
+THREE_FLIPS = [PASSED, ERROR] * 3
+
+
+def conditions(play, answers, sibling=ALONE):
+    return [step.condition for step in play([(answer, sibling) for answer in answers], **FLAPPING_POLICY)]
+
+
+@pytest.mark.parametrize("sibling", [ALONE, Condition.SLOW, Condition.RATE_LIMITED, Condition.FLAPPING])
+@pytest.mark.parametrize("seed", range(scaled(5)))
+def test_flapping_instance_without_a_better_sibling_leaves_only_after_the_hold(play, seed, sibling):
+    random, answers, expected = Random(seed), [], []
+    for _ in range(40):
+        passes, errors = random.randint(1, 10), random.randint(1, 9)
+        answers += [PASSED] * passes + [ERROR] * errors
+        expected += [Condition.FLAPPING] * passes + [
+            Condition.FLAPPING if second < 5 else None for second in range(errors)
+        ]
+    first_flips = [Condition.HEALTHY, None, Condition.HEALTHY, None, Condition.HEALTHY, Condition.FLAPPING]
+    assert conditions(play, THREE_FLIPS + answers, sibling) == first_flips + expected
+
+
+@pytest.mark.parametrize("steady", [PASSED, ERROR])
+def test_flapping_is_forgotten_after_a_window_without_a_change(play, steady):
+    result = conditions(play, [*THREE_FLIPS, *[steady] * 31, PASSED, ERROR])
+    assert result[5] is Condition.FLAPPING
+    assert result[-2:] == [Condition.HEALTHY, None]
+
+
+def test_flapping_instance_yields_to_a_healthy_sibling_for_doubling_periods(play):
+    alone = [(answer, ALONE) for answer in THREE_FLIPS]
+    steps = play(alone + [(answer, Condition.HEALTHY) for answer in [PASSED, ERROR] * 5], **FLAPPING_POLICY)
+    assert steps[5].condition is Condition.FLAPPING
+    assert [step.condition for step in steps[7::2]] == [None] * 5
+    assert [after.at - step.at for step, after in pairwise(steps)][7::2] == [1, 1, 5, 10]
+    assert steps[-2].condition is Condition.HEALTHY, "no failure is hidden, so `wait --stable` may count it"

@@ -111,7 +111,9 @@ async def test_messages_take_effect_immediately_unless_the_instance_is_held():
     changes = []
     probe = NotifyProbe(watchdog_s=0.0)
     policy = CheckPolicy(max_flips=1, hold_s=0.05)
-    healthy_siblings = SimpleNamespace(until_needed=asyncio.Event().wait, close=lambda: None)
+    healthy_siblings = SimpleNamespace(
+        until_needed=asyncio.Event().wait, can_replace=lambda _: asyncio.sleep(0, True), close=lambda: None
+    )
     checking = CheckLoop(
         probe, policy, healthy_siblings, lambda state, *_: changes.append(state.value), since=time.monotonic()
     )
@@ -122,13 +124,33 @@ async def test_messages_take_effect_immediately_unless_the_instance_is_held():
         for message, state in 2 * [(b"READY=1", "ready"), (b"STOPPING=1", "failed")]:
             await asyncio.sleep(0.01)
             command.send(message)
-            expected.append(state)
+            # An instance that begins to flap publishes that condition before it yields to its siblings.
+            expected.extend(["ready", state] if len(expected) == 3 else [state])
             await until(lambda: changes == expected, lambda: str(changes))
         command.send(b"READY=1")
         await asyncio.sleep(0.02)
         assert changes == expected, "the instance is held because it flaps"
         await until(lambda: changes == [*expected, "ready"], lambda: str(changes))
         task.cancel()
+
+
+async def test_lasting_failure_withdraws_a_flapping_instance_without_another_message(monkeypatch):
+    monkeypatch.setattr("kvstore.services.readiness.checks.notify.REPORT_INTERVAL_S", 3600.0)
+    changes = []
+    probe = NotifyProbe(watchdog_s=0.0)
+    no_siblings = SimpleNamespace(can_replace=lambda _: asyncio.sleep(0, False), close=lambda: None)
+    policy = CheckPolicy(max_flips=1, hold_s=0.05)
+    checking = CheckLoop(
+        probe, policy, no_siblings, lambda *change: changes.append(change[:2]), since=time.monotonic()
+    )
+    task = asyncio.create_task(checking.run())
+    with closing(probe), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as command:
+        command.connect(probe.environment["NOTIFY_SOCKET"])
+        for message, state in 2 * [(b"READY=1", "ready"), (b"STOPPING=1", "failed")]:
+            command.send(message)
+            await until(lambda state=state: changes and changes[-1][0].value == state, lambda: str(changes))
+        task.cancel()
+    assert changes[-2][1] == "the check is flapping"
 
 
 @pytest.fixture

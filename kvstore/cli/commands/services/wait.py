@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Iterable
 from typing import Any
 
 import click
@@ -16,7 +15,7 @@ from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import DURATION, Command, Settings, flag
 from kvstore.cli.run import with_client
 from kvstore.services.readiness.checks.stability import Stability
-from kvstore.services.readiness.condition import STORED_ANSWERS, Condition
+from kvstore.services.readiness.condition import STORED_ANSWERS
 from kvstore.services.readiness.waiting import Waiter
 from kvstore.shared.instance_table import InstanceTable
 
@@ -67,7 +66,7 @@ def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, t
         nonlocal last_count
         changes.show(instances)
         latest_records[:] = records(instances, tag)
-        if (count := _ready_count(latest_records)) != last_count:
+        if (count := sum(_counts(record, stability) for record in latest_records)) != last_count:
             click.echo(f"{count} of {ready} {subject} ready", err=True)
         last_count = count
 
@@ -98,15 +97,12 @@ def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, t
     if is_ready:
         return
     for record in latest_records:
-        if not _counts(record):
+        if not _counts(record, stability):
             click.echo(line_of(record), err=True)
     outcome = f"have stayed ready for {stable:g} s ({last_count} ready now)" if stable else "are ready"
     raise CommandFailed(f"after {timeout:g} s only {stability.stable_count} of {ready} {subject} {outcome}")
 
 
-def _ready_count(instance_records: Iterable[dict[str, Any]]) -> int:
-    return sum(map(_counts, instance_records))
-
-
-def _counts(record: dict[str, Any]) -> bool:
-    return bool(record["state"] == "ready" and record["reason"] != STORED_ANSWERS[Condition.SLOW])
+def _counts(record: dict[str, Any], stability: Stability) -> bool:
+    uncounted_reasons = [STORED_ANSWERS[condition] for condition in stability.uncounted_conditions]
+    return record["state"] == "ready" and record["reason"] not in uncounted_reasons

@@ -265,7 +265,10 @@ def _add_instances(entry: Entry, instances: list[Instance], program: str) -> boo
     for instance in instances:
         if reason := _why_idle(instance, program):
             _add_reason(entry, instance, reason, is_needed=not serving)
-        elif (condition := condition_of(instance)) is not Condition.HEALTHY:
+        elif (condition := condition_of(instance)) is Condition.FLAPPING:
+            # The condition outlasts the last failure, so the instance may have recovered or have healthy siblings.
+            _add_reason(entry, instance, instance.answer, is_needed=False)
+        elif condition is not Condition.HEALTHY:
             reason = f"{instance.answer}; it stays in service, because no other instance can replace it"
             _add_reason(entry, instance, reason, is_needed=condition is Condition.SLOW)
     return bool(serving)

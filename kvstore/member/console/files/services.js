@@ -269,7 +269,8 @@ export function mount(element, context) {
   /** Announcers store a result only when it changes, so a ready instance's stored result may be days old. */
   function checkCell(one) {
     // The last instance stays ready with these results (services/readiness/condition.py).
-    const isImpaired = ["the check timed out", "the check is rate-limited"].includes(one.answer);
+    const impairments = ["the check timed out", "the check is rate-limited", "the check is flapping"];
+    const isImpaired = impairments.includes(one.answer);
     const isPassing = one.reported === "ready" && one.check && !isImpaired;
     const result = one.reported === "gone" ? "" : isPassing ? "passing" : one.problem || one.answer;
     return h(

@@ -8,7 +8,8 @@ results are therefore judged twice:
     not ready    ready        ready unless its siblings can replace it
     not ready    not ready    not ready
 
-The lenient judgment has no flap damping, and counts a slow or rate-limited check as a success.
+The lenient judgment counts a slow or rate-limited check as a success. It also damps flapping toward ready: a flapping
+instance that is in service counts as ready until it has failed for hold_s, because each flip would reload the proxies.
 
 Staying in service and returning to it need different evidence: a withdrawn instance returns only with a sign of life.
 A hung instance would swallow the requests that a proxy can otherwise hold for a restarting sibling.
@@ -17,16 +18,14 @@ A hung instance would swallow the requests that a proxy can otherwise hold for a
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import random
 import re
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from kvstore.services.readiness.checks.health import CheckPolicy, Health
+from kvstore.services.readiness.checks.health import CheckPolicy, Health, LenientHealth
 from kvstore.services.readiness.checks.probe import Answer, Failure, Probe
 from kvstore.services.readiness.condition import STORED_ANSWERS, Condition
 from kvstore.shared.instance import State
@@ -72,7 +71,10 @@ class CheckLoop:
         self._is_routed = is_routed
         strict_state = state if condition is Condition.HEALTHY else State.FAILED
         self._strict = Health(policy, since, random.Random(), strict_state)
-        self._lenient = Health(replace(policy, max_flips=0), since, state=state)
+        self._lenient = LenientHealth(policy, since, state=state)
+        self._is_flapping = False  # as of the last check
+        # FLAPPING while the instance's failures may be hidden, so that a passed check does not attract all requests.
+        self._passing_condition = Condition.HEALTHY
         self._impairment = condition  # as of the last check that succeeded only leniently
         self._reported_state, self._reported_condition = state, condition
         self._grid_s = policy.jitter * policy.interval_s
@@ -113,7 +115,8 @@ class CheckLoop:
 
     @property
     def _depends_on_siblings(self) -> bool:
-        return self._strict.state is not State.READY and self._lenient.state is State.READY
+        is_damped = self._is_flapping and self._reported_state is State.READY
+        return self._strict.state is not State.READY and (self._lenient.state is State.READY or is_damped)
 
     def _next_probe_at(self) -> float:
         """Rounds the time of a routine check, because checks that share a wake-up need much less CPU time."""
@@ -125,17 +128,26 @@ class CheckLoop:
         now, impairment = time.monotonic(), self._impairment_in(answer)
         self._last_answer = answer
         self._strict.record(answer.ok, now)
-        self._lenient.record(answer.ok or impairment is not None, now)
-        if impairment is not None:
-            self._impairment = impairment
+        self._record_leniently(answer, impairment, now)
         if self._strict.state is State.READY:
-            if self._report_ready(Condition.HEALTHY):
+            if self._report_ready(self._passing_condition):
                 log.info("ready after %.1f ms", self._strict.took_s * 1e3)
             remark = f"not ready: {answer.reason}" if answer.reason else answer.note
             if self._is_new(remark):
                 log.info("%s", remark)
         elif not self._depends_on_siblings:
             self._report_unready(answer)
+
+    def _record_leniently(self, answer: Answer, impairment: Condition | None, now: float) -> None:
+        self._lenient.record(answer.ok or impairment is not None, now)
+        self._is_flapping = self._lenient.is_flapping(now)
+        if self._lenient.state is State.READY:
+            if not self._is_flapping:
+                self._passing_condition = Condition.HEALTHY
+        elif self._is_flapping:
+            self._passing_condition = self._impairment = Condition.FLAPPING
+        if impairment is not None:
+            self._impairment = impairment
 
     def _impairment_in(self, answer: Answer) -> Condition | None:
         """Returns the instance's condition if the check has failed although the instance may work."""
@@ -164,9 +176,12 @@ class CheckLoop:
             "the instance is flapping: withdrawn and not checked for %g s, unless no other instance can serve",
             self._strict.flap_damping_s,
         )
-        with contextlib.suppress(TimeoutError):
+        try:
             async with asyncio.timeout(self._strict.next_probe_at - time.monotonic()):
                 await self._siblings.until_needed()
+        except TimeoutError:  # Healthy siblings have served throughout, so no failure was hidden.
+            self._passing_condition = Condition.HEALTHY
+        else:
             self._strict.forget_flips(time.monotonic())
             self._on_change(State.FAILED, answer.reason[:ANSWER_CHARACTERS_MAX], 0.0)
 

@@ -137,3 +137,19 @@ class Health:
         pause_s = self._start_pause_s
         self._start_pause_s = min(pause_s * GROWTH, LONGEST_PAUSE_S)
         return pause_s
+
+
+class LenientHealth(Health):
+    """The health of an instance that nothing can replace. Its flips do not suspend checks; see is_flapping()."""
+
+    def record(self, ok: bool, now: float) -> bool:
+        is_outage = self.state is State.FAILED and now - self._state_since >= self._policy.flip_window_s
+        if is_outage and not self.is_flapping(now):
+            self.forget_flips(now)
+        return super().record(ok, now)
+
+    def is_flapping(self, now: float) -> bool:
+        """Returns whether the instance has had too many flips, and has now been neither READY for flip_window_s nor
+        FAILED for hold_s."""
+        limit_s = self._policy.flip_window_s if self.state is State.READY else self._policy.hold_s
+        return self._hold_s > 0 and now - self._state_since < limit_s

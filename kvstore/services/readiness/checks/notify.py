@@ -90,7 +90,7 @@ class NotifyState:
 
 class NotifyProbe(Probe):
     """The probe for the check `notify`. ask() returns when the command's readiness changes, so nothing is polled.
-    Without a change, ask() returns after REPORT_INTERVAL_S, so that the log shows which message is still missing.
+    Without a change, ask() returns within REPORT_INTERVAL_S, so that the log shows which message is still missing.
     """
 
     def __init__(self, watchdog_s: float, forward: Callable[[bytes], None] | None = None) -> None:
@@ -101,6 +101,7 @@ class NotifyProbe(Probe):
         self._forward = forward
         self._pending_answer: asyncio.Future[Answer | None] | None = None  # ask() awaits this future
         self._was_ready = False
+        self._unready_report_s = self._timeout_s
         self._command_pid = 0
         self._directory = tempfile.mkdtemp(prefix="kvctl-notify-")
         os.chmod(self._directory, 0o711)  # the command may run as another user
@@ -118,13 +119,15 @@ class NotifyProbe(Probe):
 
     def policy(self, policy: CheckPolicy) -> CheckPolicy:
         """Disables `rise` and `fall`, so that the command's messages take effect immediately."""
+        if policy.max_flips:  # A flapping instance is withdrawn by the first result after hold_s.
+            self._unready_report_s = min(self._timeout_s, policy.hold_s)
         return replace(policy, rise=1, fall=1, interval_s=0.001, jitter=0.0)
 
     def started(self, child: Child) -> None:
         self._command_pid, self._was_ready = child.pid, False
 
     async def ask(self) -> Answer:
-        report_at = self._loop.time() + self._timeout_s
+        report_at = self._loop.time() + (self._timeout_s if self._was_ready else self._unready_report_s)
         while (answer := self._answer_if_changed(is_due=self._loop.time() >= report_at)) is None:
             # Only a command that is ready can become unready without a message.
             watchdog_deadline = self._state.deadline if self._was_ready else None

@@ -73,7 +73,7 @@ class Siblings:
     async def until_needed(self) -> None:
         """Waits until no healthy instances can take the requests of the withdrawn instance."""
         await self._watch()
-        while not await self._until(lambda: not self._has_replacement(Condition.RATE_LIMITED), RECHECK_S):
+        while not await self._until(lambda: not self._has_replacement(Condition.FLAPPING), RECHECK_S):
             pass
 
     def close(self) -> None:

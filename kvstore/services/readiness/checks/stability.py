@@ -27,6 +27,8 @@ class Stability:
         self.instances = InstanceTable()
         self._tag = tag
         self._period_s = period_s
+        # A flapping instance is stored as ready even while it fails, so its record proves nothing about a period.
+        self.uncounted_conditions = (Condition.SLOW, Condition.FLAPPING) if period_s else (Condition.SLOW,)
         # Maps a key to the instance's incarnation (its address and since_ms) and the time when it was first seen ready.
         self._ready: dict[bytes, tuple[tuple[str, int], float]] = {}
         self._observed_until = -math.inf
@@ -70,7 +72,7 @@ class Stability:
         self._round_trip_s = min(self._round_trip_s, now - sent_at)
 
     def _counts(self, instance: Instance) -> bool:
-        is_responsive = instance.is_ready and condition_of(instance) is not Condition.SLOW
+        is_responsive = instance.is_ready and condition_of(instance) not in self.uncounted_conditions
         return is_responsive and (not self._tag or self._tag in instance.tags)
 
     def _observe(self, key: bytes, now: float) -> None:

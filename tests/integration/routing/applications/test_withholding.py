@@ -13,7 +13,7 @@ from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.announcer_pool import AnnouncerPool
 from kvstore.services.readiness.checks.health import CheckPolicy
 from kvstore.services.readiness.condition import Condition, condition_of
-from kvstore.shared.instance import Instance
+from kvstore.shared.instance import Instance, prefix
 from tests.support.depth import scaled
 from tests.support.routing.announcements import stored, until_stored
 from tests.support.tcp_server import tcp_server
@@ -31,7 +31,7 @@ class Service:
         self.statuses = {}
         self._check_counts = Counter()
 
-    async def add(self, name, *, routes=("a.example",), instance_id=None, **policy):
+    async def add(self, name, *, routes=("a.example",), instance_id=None, check_timeout_s=0.3, **policy):
         async def respond(reader, writer):
             await reader.readuntil(b"\r\n\r\n")
             self._check_counts[name] += 1
@@ -49,7 +49,9 @@ class Service:
             self._env.service, instance_id or name, await enter(tcp_server(respond)), routes=routes
         )
         pool = await enter(AnnouncerPool(await enter(Client(self._env.endpoint)), None))
-        plan = Plan(instance, "/", check_timeout_s=0.3, policy=CheckPolicy(interval_s=0.02, **policy))
+        plan = Plan(
+            instance, "/", check_timeout_s=check_timeout_s, policy=CheckPolicy(interval_s=0.02, **policy)
+        )
         pool.announce({instance.key: plan})
         await until(lambda: not pool.problem(instance.key) or (pool.registrations() and instance_id))
         return pool, plan
@@ -117,9 +119,49 @@ async def test_flap_damping_ends_when_the_sibling_fails(env, service):
     await asyncio.sleep(0.3)
     assert (await stored(env))["a"].held_until_ms
     service.statuses["b"] = 503
-    for status, serving in [(200, "a"), (503, "")] * 4:
+    await service.until_ready(a=Condition.FLAPPING)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("names", ["a", "ab"])
+async def test_flapping_instances_stay_without_writes_until_a_healthy_one_replaces_them(env, service, names):
+    async def flip(names):
+        for status in [503, 200] * 3:
+            for name in names:
+                service.statuses[name] = status
+                await service.until_checked(name, 3)
+
+    for name in names:
+        await service.add(name, max_flips=1, hold_s=200, check_timeout_s=20)
+        await service.until_checked(name, 2)
+        await flip(name)
+    await service.until_ready(**dict.fromkeys(names, Condition.FLAPPING))
+    async with Client(env.endpoint) as client:
+        before = await client.get(prefix(env.service), prefix=True)
+        await flip(names)
+        assert (await client.get(prefix(env.service), prefix=True)).kvs == before.kvs
+    await service.add("healthy")
+    await until_stored(env, "healthy", *names)
+    service.statuses.update(dict.fromkeys(names, 503))
+    await service.until_ready(healthy=Condition.HEALTHY)
+
+
+@pytest.mark.slow
+async def test_flapping_instance_is_reported_and_is_not_stable(env, service):
+    await service.add("a", routes=("flapping.example",), max_flips=1, hold_s=200, check_timeout_s=20)
+    for status, serving in [(200, "a"), (503, ""), (200, "a")]:
         service.statuses["a"] = status
         await until_stored(env, *serving)
+    service.statuses["a"] = 503
+    await service.until_ready(a=Condition.FLAPPING)
+    for command, text, status in [
+        ("status", "warning: a: the check is flapping", None),  # Other tests leave routes in the store.
+        (f"services wait {env.service}", "1 of 1", 0),
+        (f"services wait {env.service} --stable 100ms --timeout 2s", "the check is flapping", 1),
+    ]:
+        program = await env.kvctl("kvctl", *command.split())
+        await program.wait_line(text)
+        assert status in (await program.wait_exit(), None)
 
 
 async def test_sibling_with_other_routes_is_no_replacement(service):
