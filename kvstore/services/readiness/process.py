@@ -22,10 +22,11 @@ from kvstore.shared.system.process_group import ProcessGroup
 
 class CommandNotStarted(Exception):
     """A command could not be started. As in a shell, `exit_status` is 127 if the program does not exist and 126 if it
-    cannot be executed."""
+    cannot be executed. `reason` contains no part of the command."""
 
     def __init__(self, program: str, reason: str, exit_status: int) -> None:
         super().__init__(f"cannot run {program!r}: {reason}")
+        self.reason = reason
         self.exit_status = exit_status
 
 
@@ -49,9 +50,19 @@ class Child:
         if not self.exited.done():
             self.group.signal(number)
 
+    def describe_exit(self) -> str:
+        """Returns how the command has exited, such as "exited with status 1" or "was killed by SIGSEGV"."""
+        code = self._popen.returncode
+        if code >= 0:
+            return f"exited with status {code}"
+        names = {member.value: member.name for member in signal.Signals}
+        return f"was killed by {names.get(-code, f'signal {-code}')}"
+
     def reaped(self, wait_status: int) -> None:
         code = os.waitstatus_to_exitcode(wait_status)
         self._popen.returncode = code
+        if code >= 0:
+            self.group.leader_exited()
         if not self.exited.done():
             self.exited.set_result(code if code >= 0 else 128 - code)
 
@@ -81,10 +92,13 @@ class Children:
         assert self._loop is not None, "enter the context first"
         try:
             popen = subprocess.Popen(list(command), process_group=0, **options)
-        except FileNotFoundError:
-            raise CommandNotStarted(command[0], "no such program", 127) from None
         except OSError as error:
-            raise CommandNotStarted(command[0], error.strerror or str(error), 126) from None
+            reason = error.strerror or str(error)
+            if error.filename is not None and error.filename == options.get("cwd"):
+                reason = f"cannot enter the directory {error.filename}: {reason.lower()}"
+            elif isinstance(error, FileNotFoundError):
+                raise CommandNotStarted(command[0], "no such program", 127) from None
+            raise CommandNotStarted(command[0], reason, 126) from None
         child = Child(popen, self._loop.create_future())
         self._children[popen.pid] = child
         return child

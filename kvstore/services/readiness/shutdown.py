@@ -63,14 +63,14 @@ class Shutdown:
             self.has_command_finished = done.result() == 0 and not self.reason.done()
             may_be_daemon = done.result() == 0 and loop.time() - started_at < BACKGROUND_S
             hint = " (if it runs on in the background, start it in the foreground)" if may_be_daemon else ""
-            self.end(f"the command exited with status {done.result()}{hint}")
+            self.end(f"the command {child.describe_exit()}{hint}")
 
         child.exited.add_done_callback(exited)
 
     def reset(self) -> None:
-        """Clears the reason, because the command has survived the stop signal."""
+        """Clears the reason, because the command has survived the stop signal or is started again."""
         self.reason = asyncio.get_running_loop().create_future()
-        self.signal = None
+        self.signal, self.has_command_finished = None, False
 
     @contextmanager
     def signals(self) -> Iterator[None]:
@@ -109,9 +109,9 @@ class Shutdown:
             if not self.hurry.done():
                 self.hurry.set_result(number)
         elif is_ctrl_c or self._child.exited.done():
-            self._child.group.signal(number)
+            self._child.group.stop_all(number)
         else:
-            self._child.signal(number)
+            self._child.group.stop_leader(number)
 
     def end(self, reason: str) -> None:
         """Requests a shutdown for this reason, unless one has already been requested."""

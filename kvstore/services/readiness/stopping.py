@@ -12,6 +12,9 @@ from kvstore.services.readiness.shutdown import Shutdown
 
 KILL_WAIT_S = 1.0
 """The longest wait in seconds for killed processes to release their ports."""
+PATIENCE_FRACTION = 0.7
+"""The part of the stop timeout for which a process that may have been signaled gets no second signal. The rest lets it
+stop cleanly if it has had no signal after all."""
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +63,7 @@ async def _stop_orphans(child: Child, stop_signal: int | None, timeout_s: float)
     """Returns whether the command's process group has become empty in time."""
     try:
         async with asyncio.timeout(timeout_s):
-            await child.group.stop_orphans(stop_signal)
+            await child.group.stop_orphans(stop_signal, PATIENCE_FRACTION * timeout_s)
     except TimeoutError:
         return False
     return True

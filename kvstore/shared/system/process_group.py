@@ -3,6 +3,9 @@
 A process is signaled only after its parent has exited, and only once. A master process behind a start script can
 therefore stop its workers in its own way, as it does if it is the command itself. The server is stopped first,
 because it may need the other processes, such as the `tee` that receives its log.
+
+Many programs abort their work on a second stop signal. A process is therefore signaled late if it may have received
+one already: with the whole group, or from a launcher that has a handler, such as a script with a trap.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import sys
 import time
@@ -22,6 +26,7 @@ POLL_S = 0.1
 """The seconds between searches for processes. An orphan has this long to react to a signal from its parent."""
 FILTER_S = 2.0
 """The seconds that an orphan gets to finish reading a pipe. A log filter then exits without a signal."""
+_SHELL = re.compile(r".*/([a-z]*sh[-.\d]*|busybox)")
 # The positions of fields in /proc/PID/stat, counted from the one after the program's name (proc_pid_stat(5)).
 _STATE, _PARENT, _THREADS, _CAUGHT_SIGNALS = 0, 1, 17, 31
 
@@ -50,6 +55,13 @@ def _is_filter(pid: int) -> bool:
         return False
 
 
+def _is_shell(pid: int) -> bool:
+    try:
+        return _SHELL.fullmatch(os.readlink(f"/proc/{pid}/exe").removesuffix(" (deleted)")) is not None
+    except OSError:
+        return False
+
+
 def _stat_fields(pid: int) -> list[bytes]:
     return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
 
@@ -70,6 +82,8 @@ class ProcessGroup:
         self._id = group_id
         self._is_gone = False  # Once the group has been empty, its ID may be reused.
         self._servers: dict[int, set[int]] = {}  # the inodes of the listening sockets, by process
+        self._maybe_signaled: set[int] = set()
+        self._handler_targets: set[int] = set()  # to which the command's signal handler may forward a signal
 
     def signal(self, number: int) -> bool:
         """Sends a signal to all processes in the group. Returns whether any has received it."""
@@ -83,15 +97,44 @@ class ProcessGroup:
         return not self._is_gone
 
     def note_servers(self, port: int) -> None:
-        """Records which of the command's descendants listen on the port, before the command is signaled."""
-        if descendants := self._members().keys() - {self._id}:
+        """Records which of the group's processes listen on the port, before the command is signaled."""
+        if (members := self._members()).keys() - {self._id}:
             inodes = listening_inodes(port)
-            self._servers = {pid: inodes for pid in descendants if socket_descriptors(pid, inodes)}
+            self._servers = {pid: inodes for pid in members if socket_descriptors(pid, inodes)}
 
-    async def stop_orphans(self, stop_signal: int | None) -> None:
+    def stop_all(self, number: int) -> None:
+        """Sends a stop signal to all processes in the group."""
+        self._maybe_signaled |= {pid for pid, member in self._members().items() if member.catches(number)}
+        self.signal(number)
+
+    def stop_leader(self, number: int) -> None:
+        """Sends a stop signal to the command, which must not have been reaped."""
+        targets = self._forwarding_targets(self._id, number, self._members())
+        (self._maybe_signaled if _is_shell(self._id) else self._handler_targets).update(targets)
+        os.kill(self._id, number)
+
+    def leader_exited(self) -> None:
+        """Records that the command has exited without being killed, so it had a signal handler of its own. The runtimes
+        of Go and Node.js catch SIGTERM in every program, but only to raise it again."""
+        self._maybe_signaled |= self._handler_targets
+
+    def _forwarding_targets(self, launcher: int, number: int, members: dict[int, _Member]) -> set[int]:
+        """Returns the processes to which `launcher` may forward a signal, and which would survive it."""
+        if launcher in self._servers or launcher not in members or not members[launcher].catches(number):
+            return set()
+        targets = set()
+        for pid, member in members.items():
+            if member.parent == launcher and (member.catches(number) or member.catches(signal.SIGTERM)):
+                targets.add(pid)
+                if _is_shell(pid):
+                    targets |= self._forwarding_targets(pid, signal.SIGTERM, members)
+        return targets
+
+    async def stop_orphans(self, stop_signal: int | None, patience_s: float = 0.0) -> None:
         """Waits until the group of the exited command is empty. Each orphan gets `stop_signal` if it has a handler for
-        that signal, and SIGTERM otherwise."""
+        that signal, and SIGTERM otherwise. An orphan that may have been signaled gets it only after `patience_s`."""
         seen: set[int] = set()
+        patient_until = time.monotonic() + patience_s
         filters_due_at = time.monotonic() + FILTER_S
         while members := self._members():
             servers = members.keys() & self._servers
@@ -100,10 +143,14 @@ class ProcessGroup:
                 filters_due_at = time.monotonic() + FILTER_S
             elif time.monotonic() < filters_due_at:
                 orphans = {pid for pid in orphans if not _is_filter(pid)}
+            if time.monotonic() < patient_until:
+                orphans -= self._maybe_signaled
             seen |= orphans
             await asyncio.sleep(POLL_S)
             for pid in orphans:
                 number = stop_signal if stop_signal and members[pid].catches(stop_signal) else signal.SIGTERM
+                if _is_shell(pid):
+                    self._maybe_signaled |= self._forwarding_targets(pid, number, members)
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     if pid < 0 or (os.getpgid(pid) == self._id and not self._is_stopping(pid)):
                         os.kill(pid, number)

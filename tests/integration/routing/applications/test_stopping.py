@@ -39,6 +39,34 @@ os.kill(worker, signal.SIGKILL)
 os.wait()
 os.write(1, b"master finished\\n")
 """
+# A job worker, which has no port. After the first stop signal, it needs 1 s to finish its job.
+WORKER = """
+import os, signal, time
+received = []
+def record(number, _):
+    received.append(number)
+    os.write(1, f"job got {signal.Signals(number).name}\\n".encode())
+signal.signal(signal.SIGTERM, record)
+if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
+    signal.signal(signal.SIGINT, record)
+os.write(1, b"working\\n")
+for _ in range(12000):
+    received or time.sleep(0.005)
+time.sleep(1)
+os.write(1, b"job finished\\n")
+"""
+# A launcher with a handler for SIGTERM. It forwards the signal, or raises it again like the runtimes of Go and Node.js.
+LAUNCHER = """
+import signal, subprocess, sys
+def stop(number, _):
+    if sys.argv[1] == "forward":
+        sys.exit(child.terminate())
+    signal.signal(number, signal.SIG_DFL)
+    signal.raise_signal(number)
+signal.signal(signal.SIGTERM, stop)
+child = subprocess.Popen(sys.argv[2:])
+signal.pause()
+"""
 
 
 @pytest.fixture
@@ -49,14 +77,19 @@ async def programs():
 
 @pytest.fixture
 def command(tmp_path):
-    """A function that returns the command that announces a shell script, in which SERVER stands for the server."""
+    """A function that returns the command that announces a shell script, in which SERVER, WORKER and LAUNCHER stand
+    for those programs."""
     port = free_ports(1)[0]
-    (tmp_path / "server.py").write_text(SERVER)
-    server = f"{sys.executable} {tmp_path}/server.py {port}"
-    return lambda script, *flags: [
-        *(*ANNOUNCE, "web", f"--address=:{port}", *flags),
-        *("--", "sh", "-c", script.replace("SERVER", server)),
-    ]
+
+    def announce(script, *flags):
+        for name, source in {"SERVER": SERVER, "WORKER": WORKER, "LAUNCHER": LAUNCHER}.items():
+            (path := tmp_path / f"{name.lower()}.py").write_text(source)
+            script = script.replace(
+                name, f"{sys.executable} {path}" + (f" {port}" if name == "SERVER" else "")
+            )
+        return [*ANNOUNCE, "web", f"--address=:{port}", *flags, "--", "sh", "-c", script]
+
+    return announce
 
 
 async def start(programs, words):
@@ -92,6 +125,47 @@ async def test_only_the_master_is_signaled_and_only_once(programs, command, scri
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("script", "flags"),
+    [
+        # The launcher signals the worker.
+        ("trap 'kill $job $!' TERM; WORKER & job=$!; SERVER & wait", []),
+        ("trap 'trap - TERM; kill 0' TERM; WORKER & wait", []),
+        ("exec bash -c \"trap 'kill \\$!' EXIT; WORKER & wait\"", []),
+        ("(trap 'kill $!' TERM; WORKER & wait); true", []),
+        ("trap 'kill $!' TERM; (trap 'kill $!' TERM; WORKER & wait) & wait", []),
+        ("trap 'kill $!' USR1; WORKER & wait", ["--stop-signal=USR1"]),
+        ("exec LAUNCHER forward WORKER", []),
+        # The launcher cannot have signaled the worker, so the announcer must not wait.
+        ("WORKER; true", []),
+        ("exec bash -c 'WORKER; true'", []),
+        ("WORKER & exec SERVER", []),
+        ("exec LAUNCHER raise WORKER", []),
+        ("exec LAUNCHER forward sh -c 'WORKER; true'", []),  # like `npm start`
+        ("trap 'kill $!' TERM; WORKER & wait", ["--stop-signal=USR1"]),
+    ],
+)
+async def test_a_worker_gets_one_signal_without_delay(programs, command, script, flags):
+    check = [] if "SERVER" in script else ["--check=none"]
+    announcer = await start(programs, command(script, "--stop-timeout=1h", *check, *flags))
+    await until(lambda: "working" in announcer.lines)
+    await announcer.stop(timeout_s=30)
+    assert [line for line in announcer.lines if line.startswith("job")] == ["job got SIGTERM", "job finished"]
+
+
+@pytest.mark.slow
+async def test_a_worker_behind_a_trap_that_forwards_nothing_is_signaled_before_it_is_killed(
+    programs, command
+):
+    announcer = await start(
+        programs, command("trap exit TERM; WORKER & wait", "--check=none", "--stop-timeout=4s")
+    )
+    await until(lambda: "working" in announcer.lines)
+    await announcer.stop(timeout_s=30)
+    assert announcer.lines.count("job got SIGTERM") == 1
+
+
+@pytest.mark.slow
 async def test_stubborn_orphan_is_killed_and_a_daemon_is_left_alone(programs, command):
     script = "setsid sh -c 'echo daemon $$; exec sleep 60' & "
     script += "sh -c 'trap \"\" TERM; echo orphan $$; exec sleep 60'; true"
@@ -113,18 +187,29 @@ async def test_only_a_successful_command_may_leave_a_background_process(programs
         os.kill(pid, signal.SIGKILL)
 
 
-@pytest.mark.slow
-def test_ctrl_c_reaches_the_whole_group(command, tmp_path):
+def lines_after_ctrl_c(words, log, *awaited):
     controller, terminal = pty.openpty()
-    log = tmp_path / "log"
-    words = ["setsid", "--ctty", "--wait", *command("SERVER; true")]
+    words = ["setsid", "--ctty", "--wait", *words]
     with log.open("w") as output, subprocess.Popen(words, stdin=terminal, stdout=output, stderr=output):
-        wait_for(lambda: "ready after" in log.read_text())
+        wait_for(lambda: all(text in log.read_text() for text in ("ready after", *awaited)))
         os.write(controller, b"\x03")
     os.close(terminal)
     os.close(controller)
-    lines = sorted(line for line in log.read_text().splitlines() if line.startswith(("master", "worker")))
+    return sorted(
+        line for line in log.read_text().splitlines() if line.startswith(("master", "worker", "job"))
+    )
+
+
+@pytest.mark.slow
+def test_ctrl_c_reaches_the_whole_group(command, tmp_path):
+    lines = lines_after_ctrl_c(command("SERVER; true"), tmp_path / "log")
     assert lines == ["master finished", "master got SIGINT", "worker got SIGINT"]
+
+
+@pytest.mark.slow
+def test_no_sigterm_follows_ctrl_c_if_the_launcher_exits_first(command, tmp_path):
+    words = command(f"exec flock {tmp_path}/lock WORKER", "--check=none", "--stop-timeout=1h")
+    assert lines_after_ctrl_c(words, tmp_path / "log", "working") == ["job finished", "job got SIGINT"]
 
 
 @pytest.mark.slow
