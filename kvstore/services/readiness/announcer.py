@@ -12,7 +12,7 @@ import contextlib
 import logging
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
@@ -88,6 +88,10 @@ class Plan:
     # Whether an earlier announcer left the instance ready. If so, the instance stays ready until checks fail.
     was_ready: bool = field(default=False, compare=False)
     is_provisional: bool = False  # whether the instance is only checked, and not stored
+    environment: Mapping[str, str] = field(
+        default_factory=dict, repr=False, hash=False
+    )  # may contain secrets
+    directory: str | None = None  # the command's working directory
 
     @property
     def is_routed(self) -> bool:
@@ -155,7 +159,7 @@ class Announcer:
         self._children = children
         self._shutdown = shutdown
         self._manager = manager
-        # The client, the registration, the task group and the checking task are set only while _announce() runs.
+        # The client, the registration, the task group and the checking task are set only within _registered().
         self._client: Client | None = None
         self._registration: Registration | None = None
         self._group: asyncio.TaskGroup | None = None
@@ -195,18 +199,15 @@ class Announcer:
         """Runs until shutdown and returns the exit status. `on_child` is called once the command has started. `stdin`
         is the command's standard input; if None, it is inherited."""
         plan, manager = self._plan, self._manager
-        with contextlib.closing(_make_probe(plan, self._host, self._children, manager)) as probe:
+        with contextlib.closing(self._new_probe()) as probe:
             child = None
             if plan.command:
                 await self._check_address()
                 if self._shutdown.reason.done():
                     return 0
                 # Start the command first, so that it boots while the client is imported and connects.
-                environment = {**manager.command_environment(), **probe.environment}
-                child = self._children.start(plan.command, env=environment, stdin=stdin)
-                self._shutdown.watch(child)
+                child = self._start_command(probe, stdin)
                 on_child(child)
-                log.info("started %s, pid %d", plan.command[0], child.pid)
             watchdog_task = None
             if plan.check != "notify":  # with "notify" the command's own messages are forwarded
                 watchdog_task = asyncio.create_task(manager.keep_alive(), name="systemd's watchdog")
@@ -215,6 +216,20 @@ class Announcer:
             finally:
                 if watchdog_task is not None:
                     watchdog_task.cancel()
+
+    def _new_probe(self) -> Probe:
+        return _make_probe(self._plan, self._host, self._children, self._manager)
+
+    def _start_command(self, probe: Probe, stdin: int | None) -> Child:
+        """Starts the command, whose exit then requests a shutdown. Raises CommandNotStarted."""
+        plan, environment = self._plan, self._manager.command_environment()
+        if plan.directory is not None:
+            environment["PWD"] = plan.directory
+        environment |= {**plan.environment, **probe.environment}
+        child = self._children.start(plan.command, env=environment, cwd=plan.directory, stdin=stdin)
+        self._shutdown.watch(child)
+        log.info("started %s, pid %d", plan.command[0], child.pid)
+        return child
 
     async def _check_address(self) -> None:
         """Warns if the address is in use. That is no error, because a front server such as nginx may own the port."""
@@ -255,9 +270,16 @@ class Announcer:
 
     async def _announce(self, probe: Probe) -> None:
         """Announces the instance until shutdown is requested, and then withdraws it."""
-        started_at = (
-            time.monotonic()
-        )  # before the slow imports, so that the log counts from the command's start
+        started_at = time.monotonic()  # before the slow imports
+        async with self._registered() as registration:
+            self._start_checking(probe, started_at)
+            reason = await self._shutdown.reason
+            if not registration.is_lingering:
+                log.info("%s: withdrawing", reason)
+
+    @contextlib.asynccontextmanager
+    async def _registered(self) -> AsyncIterator[Registration]:
+        """Stores what is published while the block runs, and then withdraws the instance."""
         from kvstore.services.readiness.registration import Registration
         from kvstore.services.readiness.traefik import traefik_keys
 
@@ -276,12 +298,9 @@ class Announcer:
             self._state = State.READY if plan.was_ready else State.STARTING
             try:
                 async with asyncio.TaskGroup() as self._group:
-                    self._start_checking(probe, started_at)
                     register = asyncio.Event().wait if plan.is_provisional else registration.run
                     registration_task = self._group.create_task(register(), name="registration")
-                    reason = await self._shutdown.reason
-                    if not registration.is_lingering:
-                        log.info("%s: withdrawing", reason)
+                    yield registration
                     self._stop_checking()
                     registration_task.cancel()
             finally:

@@ -7,18 +7,20 @@ import contextlib
 import logging
 import os
 import subprocess
+import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import TYPE_CHECKING
 
 from kvstore.client.errors import InstanceTaken
 from kvstore.services.readiness import console
 from kvstore.services.readiness.announcer import Announcer, MakeClient, Plan
-from kvstore.services.readiness.checks.probe import Failure
-from kvstore.services.readiness.process import Children, CommandNotStarted
+from kvstore.services.readiness.checks.probe import Failure, Probe
+from kvstore.services.readiness.process import Child, Children, CommandNotStarted
 from kvstore.services.readiness.service_manager import ServiceManager
 from kvstore.services.readiness.shutdown import Shutdown
 from kvstore.services.readiness.terminal import Terminal
 from kvstore.shared.backoff import Backoff
+from kvstore.shared.instance import State
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -123,8 +125,97 @@ class AnnouncerPool:
             log.error("%s: %r", key.decode(), error)
 
 
+class _Restarts:
+    """Paces the restarts of a service until it is removed."""
+
+    def __init__(self) -> None:
+        self.is_removed = asyncio.Event()
+        self._backoff = Backoff(FIRST_RESTART_S, MAX_RESTART_S)
+        self._started_at = time.monotonic()
+
+    async def pause(self) -> bool:
+        """Waits until the next start is due. Returns False as soon as the service is removed."""
+        if time.monotonic() - self._started_at >= MAX_RESTART_S:
+            self._backoff.reset()
+        if not self.is_removed.is_set():
+            pause_s = self._backoff.next_s()
+            log.warning("restarting the command in %.2g s", pause_s)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self.is_removed.wait()
+        self._started_at = time.monotonic()
+        return not self.is_removed.is_set()
+
+
+class _RestartingAnnouncer(Announcer):
+    """Restarts the command whenever it exits. From an exit until the instance is ready again, the instance stays
+    registered as failed. If it were withdrawn, a crash would look like a deliberate removal."""
+
+    _last_exit = ""  # how the command last exited, unless the instance has been ready since
+
+    async def run_until_removed(self, restarts: _Restarts) -> None:
+        shutdown = self._shutdown
+        await self._check_address()
+        if shutdown.reason.done():
+            return
+        with contextlib.ExitStack() as probes:
+            async with self._registered() as registration:
+                shutdown.on_reason = lambda: (
+                    registration.withdraw_now()
+                    if restarts.is_removed.is_set()
+                    else self._show_exit(registration)
+                )
+                while True:
+                    child = self._start(probes.enter_context(contextlib.closing(self._new_probe())))
+                    reason = await shutdown.reason
+                    if restarts.is_removed.is_set():
+                        log.info("%s: withdrawing", reason)
+                        break
+                    if child is not None:
+                        log.warning("%s", reason)
+                        await self._stop(child)
+                    probes.close()
+                    if not await restarts.pause():
+                        return
+                    await self._check_address()  # It only warns, because the shutdown still has its reason.
+                    shutdown.reset()
+            if child is not None:
+                await self._stop(child)
+
+    def _start(self, probe: Probe) -> Child | None:
+        """Starts the command and its checks. Returns None if the command cannot be run."""
+        self._state, self._answer, self._has_been_ready = State.STARTING, "", False
+        try:
+            child = self._start_command(probe, subprocess.DEVNULL)
+        except CommandNotStarted as error:
+            log.error("%s", error)
+            self._shutdown.end(f"the command cannot be run: {error.reason}")
+            return None
+        probe.started(child)
+        self._start_checking(probe, time.monotonic())
+        return child
+
+    def _show_exit(self, registration: Registration) -> None:
+        self._stop_checking()
+        self._state, self._last_exit = State.FAILED, self._shutdown.reason.result()
+        self._answer = self._last_exit
+        if self._plan.show_unready:
+            self._publish(State.FAILED, self._last_exit)
+            registration.flush()
+        else:
+            self._published_instance = None
+            registration.want(None)
+
+    def _publish(self, state: State, answer: str = "", flap_damping_s: float = 0.0) -> None:
+        if state is State.READY:
+            self._last_exit = ""
+        elif state is State.STARTING and self._last_exit:
+            state, answer = State.FAILED, f"{self._last_exit}; restarted: {self._answer or 'not checked yet'}"
+        super()._publish(state, answer, flap_damping_s)
+
+
 class _Service:
-    """Announces one service, and restarts its command, if any, whenever the command exits."""
+    """Announces one service, and starts over after an internal error."""
 
     def __init__(
         self, plan: Plan, make_client: MakeClient, children: Children, hurry: asyncio.Future[int] | None
@@ -136,12 +227,12 @@ class _Service:
         # systemd supervises this process, not the individual services.
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
         self._manager = ServiceManager(environment)
-        self._is_stopped = asyncio.Event()
+        self._restarts = _Restarts()
         self._create_announcer()
 
     def _create_announcer(self) -> None:
         self._shutdown = Shutdown(self._plan.stop_signal, has_terminal=False, hurry=self._hurry)
-        self.announcer = Announcer(
+        self.announcer = (_RestartingAnnouncer if self._plan.command else Announcer)(
             self._plan, self._make_client, self._children, self._shutdown, self._manager
         )
 
@@ -172,29 +263,19 @@ class _Service:
         try:
             await asyncio.shield(service_task)
         except asyncio.CancelledError:
-            self._is_stopped.set()
+            self._restarts.is_removed.set()
             self._shutdown.end("no longer wanted")
             await service_task
             raise
 
     async def _keep_running(self) -> None:
-        backoff = Backoff(FIRST_RESTART_S, MAX_RESTART_S)
-        clock = asyncio.get_running_loop().time
-        while not self._is_stopped.is_set():
-            started_at = clock()
+        while not self._restarts.is_removed.is_set():
             try:
-                await self.announcer.run(stdin=subprocess.DEVNULL)
-            except CommandNotStarted as error:
-                log.error("%s", error)
+                if isinstance(self.announcer, _RestartingAnnouncer):
+                    await self.announcer.run_until_removed(self._restarts)
+                else:
+                    await self.announcer.run()
             except Exception:
                 log.exception("internal error")
-            if self._is_stopped.is_set():
-                return
-            if clock() - started_at >= MAX_RESTART_S:
-                backoff.reset()
-            pause_s = backoff.next_s()
-            log.warning("restarting the command in %.2g s", pause_s)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
-                    await self._is_stopped.wait()
-            self._create_announcer()
+            if await self._restarts.pause():
+                self._create_announcer()

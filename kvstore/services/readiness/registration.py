@@ -126,6 +126,11 @@ class Registration:
             started_at = loop.time() if previous_instance is None else self._submitted_at
             self._submit_timer = loop.call_at(started_at + pause_s, self._submit)
 
+    def flush(self) -> None:
+        """Submits a change that want() has delayed."""
+        if self._submit_timer is not None:
+            self._submit()
+
     def _submit(self) -> None:
         if self._submit_timer is not None:
             self._submit_timer.cancel()

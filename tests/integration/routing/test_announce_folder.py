@@ -1,12 +1,14 @@
 """`kvctl announce folder` with a real store, and the announcer pool that it shares with `kvctl announce docker`."""
 
+import sys
+
 import pytest
 
 from kvstore.client import Client
 from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.announcer_pool import AnnouncerPool
 from kvstore.services.readiness.process import Children
-from kvstore.shared.instance import Instance, State
+from kvstore.shared.instance import Instance, State, decode, prefix
 from tests.support.routing.announcements import stored, until_stored
 from tools.launcher.waiting import until
 
@@ -51,6 +53,108 @@ async def test_a_command_that_ends_is_started_again(env, tmp_path):
     for pause in (r"0\.\d+|1", r"1\.\d|2"):  # the delay doubles, minus some jitter
         await announcer.wait_line(rf"{env.service}/:1: restarting the command in ({pause}) s")
     assert await announcer.stop() == 0
+
+
+async def next_record(watch, records):
+    """Appends the state and reason of each write to `records`, or None for a deletion."""
+    for event in (await watch.next(30)).events:
+        instance = decode(event.kv.key, event.kv.value) if event.type == "PUT" else None
+        records.append(instance and (instance.state.value, instance.answer))
+
+
+@pytest.mark.parametrize(
+    ("crash", "reason"),
+    [("exit 3", "exited with status 3"), ("sleep 1.3; kill -USR1 $$", "was killed by SIGUSR1")],
+)
+async def test_a_crashing_command_stays_registered_as_failed_until_it_is_ready(env, tmp_path, crash, reason):
+    (tmp_path / "a.yaml").write_text(
+        f"service: {env.service}\nid: a\naddress: :1\ncheck: file:{tmp_path}/ready\ndirectory: {tmp_path}\n"
+        f"command: sh -c 'test -e fixed && touch ready && exec sleep 1000; {crash}' secret"
+    )
+    records = []
+    async with Client(env.endpoint) as client, client.watch(prefix(env.service) + b"a") as watch:
+        announcer = await env.kvctl("agent", "announce", "folder", str(tmp_path))
+        await until(lambda: sum(reason in line for line in announcer.lines) >= 2, "two crashes", timeout_s=30)
+        (tmp_path / "fixed").touch()
+        await until_stored(env, "a")
+        (tmp_path / "a.yaml").unlink()
+        while None not in records:
+            await next_record(watch, records)
+    *failures, ready, removed = [record for record in records if not record or record[0] != "starting"]
+    assert records[-len(failures) - 2 :] == [*failures, ready, removed], "it is `starting` only at first"
+    assert failures[0] == ("failed", f"the command {reason}")
+    assert all(state == "failed" and reason in answer for state, answer in failures)
+    assert ready[0] == "ready"
+    assert "secret" not in str(records)
+
+
+@pytest.mark.parametrize(
+    ("lines", "reason"),
+    [
+        ("command: /no/secret", "no such program"),
+        (
+            "command: sleep 1000\ndirectory: /nowhere",
+            "cannot enter the directory /nowhere: no such file or directory",
+        ),
+    ],
+)
+async def test_a_command_that_cannot_be_run_is_registered_until_its_file_is_removed(
+    env, tmp_path, lines, reason
+):
+    (tmp_path / "a.yaml").write_text(f"service: {env.service}\nid: a\naddress: :1\n{lines}")
+    records = []
+    async with Client(env.endpoint) as client, client.watch(prefix(env.service) + b"a") as watch:
+        await env.kvctl("agent", "announce", "folder", str(tmp_path))
+        await next_record(watch, records)
+        (tmp_path / "a.yaml").unlink()
+        await next_record(watch, records)
+    assert records == [("failed", f"the command cannot be run: {reason}"), None]
+
+
+async def test_a_crashed_command_is_withdrawn_without_show_unready(env, tmp_path):
+    (tmp_path / "a.yaml").write_text(
+        f"service: {env.service}\nid: a\naddress: :1\ncheck: none\nshow-unready: false\ncommand: sleep 2"
+    )
+    records = []
+    async with Client(env.endpoint) as client, client.watch(prefix(env.service) + b"a") as watch:
+        await env.kvctl("agent", "announce", "folder", str(tmp_path))
+        while len(records) < 3:
+            await next_record(watch, records)
+    assert [record and record[0] for record in records[:3]] == ["ready", None, "ready"]
+
+
+async def test_removal_stops_a_command_that_has_once_exited_successfully(env, tmp_path):
+    (tmp_path / "a.yaml").write_text(
+        f"service: {env.service}\naddress: :1\ncheck: none\ndirectory: {tmp_path}\ncommand: sh run"
+    )
+    (tmp_path / "run").write_text(
+        "mkdir ran && exit 0; trap 'echo stopped; exit' TERM; echo runs; while :; do sleep 0.1; done"
+    )
+    announcer = await env.kvctl("agent", "announce", "folder", str(tmp_path))
+    await announcer.wait_line("^runs")
+    (tmp_path / "a.yaml").unlink()
+    await announcer.wait_line("^stopped")
+
+
+async def test_a_changed_environment_or_directory_restarts_the_command(env, tmp_path):
+    def write(token, directory):
+        (tmp_path / "a.new").write_text(
+            f"service: {env.service}\nid: a\naddress: :1\ncheck: none\ndirectory: {directory}\n"
+            f"environment: {{TOKEN: {token}, MODE: 0755}}\ncommand: {sys.executable} {tmp_path}/app.py"
+        )
+        (tmp_path / "a.new").rename(tmp_path / "a.yaml")
+
+    (tmp_path / "app.py").write_text(
+        "import os, time\n"
+        "print(*(os.environ[name][::-1] for name in ('TOKEN', 'MODE')), os.getcwd(), os.environ['PWD'], flush=True)\n"
+        "time.sleep(1000)"
+    )
+    announcer = await env.kvctl("agent", "--debug", "announce", "folder", str(tmp_path))
+    for token, directory in [("secret1", "/"), ("secret2", "/"), ("secret2", "/usr")]:
+        write(token, directory)
+        await announcer.wait_line(f"^{token[::-1]} 5570 {directory} {directory}$")
+    await until_stored(env, "a")
+    assert "secret" not in str([announcer.lines, await stored(env)])
 
 
 async def test_pool_announces_exactly_the_wanted_instances(env, caplog):

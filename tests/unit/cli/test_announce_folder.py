@@ -44,6 +44,26 @@ def test_fields_of_a_service_file_act_as_flags():
         ("check: notify", "3: check 'notify' requires a command, but none is given"),
         ("id: a/b", "3: id: 'a/b' is not a name"),
         ("zone: [a, b]", "3: zone: expected a single value"),
+        ("env: {A: b}", "3: env: expected a single value; only 'environment' takes a mapping"),
+        ("directroy: /srv", "3: directroy: unknown field; did you mean directory?"),
+        ("directory: /srv", "3: directory: requires a command"),
+        ("command: a\ndirectory: srv", "4: directory: expected an absolute path, but got 'srv'"),
+        ("command: A=secret a", "3: command: no shell runs it, so set A under 'environment'"),
+        ("command: a\nenvironment: [A=secret]", "4: environment: expected a mapping"),
+        ("command: a\nenvironment: {A=secret}", "4: environment: expected NAME: value"),
+        ("command: a\nenvironment: {A: [secret]}", "4: environment: A: expected a single value"),
+        ("command: a\nenvironment: {A: secret, A: b}", "4: environment: A: duplicate key"),
+        (
+            "command: a\nenvironment:\n  A: *secret",
+            "5: this is not YAML: found undefined alias; quote a value",
+        ),
+        (
+            "command: a\nenvironment:\n  A: !secret!x",
+            "5: this is not YAML: found undefined tag handle; quote",
+        ),
+        ("command: a\nenvironment:\n  A: !secret", "5: environment: A: the value is missing or invalid"),
+        ("command: a\nenvironment:\n  A: #secret", "5: environment: A: the value is missing or invalid"),
+        ('command: a\nenvironment:\n  A: "secret\\0"', "5: environment: A: the value is missing or invalid"),
         ("hold: 0s", "flip window and hold must be greater than 0"),
     ],
 )
@@ -53,6 +73,7 @@ def test_mistakes(line, mistake, tmp_path, capsys):
     stderr = capsys.readouterr().err
     assert f"error: {tmp_path}/web.yaml:" in stderr
     assert mistake in stderr
+    assert "secret" not in stderr
 
 
 def test_a_service_needs_an_address(tmp_path, capsys):

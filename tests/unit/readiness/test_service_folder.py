@@ -119,7 +119,10 @@ def test_a_file_may_have_several_services():
         ("service: web\nservice: api", "2: service: duplicate key"),
         ("address: :80", "1: there is no 'service'"),
         ("name: web", "1: there is no 'service': write it instead of 'name'"),
-        ("service: web\nzone: {a: b}", "2: zone: expected a single value"),
+        (
+            "service: web\nzone: {a: b}",
+            "2: zone: expected a single value; only 'environment' takes a mapping",
+        ),
         ("service: web\ncommand: sh 'x", "2: command: no closing quotation"),
         ("service: web\ncommand: []", "2: command: must not be empty"),
         ("services: web", "1: services: expected a list"),

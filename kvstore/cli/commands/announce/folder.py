@@ -6,6 +6,7 @@ import asyncio
 import difflib
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -39,7 +40,9 @@ Examples:
   # /etc/kvstore/services/api.yaml, for an application that kvctl starts:
   service: api
   address: :8081
-  command: /usr/bin/api-server --port 8081
+  command: node server.js
+  directory: /srv/api
+  environment: {PORT: 8081, NODE_ENV: production}
 
 \b
   # Only check the files for errors:
@@ -55,10 +58,11 @@ Examples:
 def folder(settings: Settings, /, path: Path, only_validate: bool, **defaults: Any) -> int:
     """Announce the services defined by the files in the directory FOLDER (*.yaml, *.yml, *.json).
 
-    The fields of a file are `service`, `command` and the flags of `kvctl announce` without the leading --. The flags
-    below set the defaults for all files. New, changed and removed files take effect within a second. An invalid file
-    is reported and changes nothing. All services share one connection to the store. Consul agent service definitions
-    (*.json, *.hcl) are also accepted; a field that has no equivalent in kvstore is reported.
+    The fields of a file are `service`, `command`, the command's `environment` and working `directory`, and the flags
+    of `kvctl announce` without the leading --. The flags below set the defaults for all files. New, changed and removed
+    files take effect within a second. An invalid file is reported and changes nothing. All services share one
+    connection to the store. Consul agent service definitions (*.json, *.hcl) are also accepted; a field that has no
+    equivalent in kvstore is reported.
     """
     from kvstore.services.readiness.files.service_file import read_services
     from kvstore.services.readiness.files.service_folder import ServiceFolder, run
@@ -87,7 +91,7 @@ def folder(settings: Settings, /, path: Path, only_validate: bool, **defaults: A
 def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[str, Any]) -> Plan:
     """Builds a plan by treating the definition's fields as flags of `kvctl announce`. `defaults` maps parameter names
     to default values. Raises InvalidServiceFile."""
-    from kvstore.services.readiness.files.service_file import InvalidServiceFile
+    from kvstore.services.readiness.files.service_file import COMMAND_FIELDS, InvalidServiceFile
 
     flags = {
         option.opts[0].removeprefix("--"): option
@@ -98,7 +102,7 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
     for field, setting in service.settings.items():
         flag = field if field in flags else field.removesuffix("s")  # tags: a list of --tag
         if flag not in flags or (flag != field and not flags[flag].multiple):
-            similar_names = difflib.get_close_matches(field, ["service", "command", *flags], 1)
+            similar_names = difflib.get_close_matches(field, ["service", *COMMAND_FIELDS, *flags], 1)
             hint = f"; did you mean {similar_names[0]}?" if similar_names else ""
             raise InvalidServiceFile(setting.line, f"{field}: unknown field{hint}")
         if len(setting.values) != 1 and not flags[flag].multiple:
@@ -122,7 +126,7 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
         raise _field_error(service, flag_name, error.message) from None
     except InvalidCheck as error:
         raise _field_error(service, "check", str(error)) from None
-    return plan
+    return replace(plan, environment=service.environment, directory=service.directory)
 
 
 def _field_error(service: ServiceDefinition, flag_name: str, text: str) -> InvalidServiceFile:

@@ -5,6 +5,7 @@
     check: /healthz                                        address: :8080
     tags: [blue, new]                                    - ...
     command: ./server --port 8080
+    environment: {LOG_LEVEL: info}
 
 Values are kept as text, so that they are parsed like flag values, and carry their line number for error messages.
 Consul's service definitions are also supported (consul_file.py), including HCL (hcl_file.py).
@@ -13,9 +14,10 @@ Consul's service definitions are also supported (consul_file.py), including HCL 
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import yaml
 from yaml import MappingNode, Node, ScalarNode, SequenceNode
@@ -24,6 +26,12 @@ from kvstore.shared.text_files import InvalidText, decode_text
 from kvstore.shared.yaml_loader import TextLoader
 
 NULL = "tag:yaml.org,2002:null"
+COMMAND_FIELDS = ("command", "environment", "directory")
+"""The fields that describe the command. Like `service`, they are not flags of `kvctl announce`."""
+_VARIABLE_NAME = re.compile(r"[^\s=\0]+")
+_ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=")
+# PyYAML quotes these names in its errors, but a name may be an unquoted password that begins with *, & or !.
+_QUOTED_NAME = re.compile(r"(alias|anchor|tag handle) ['\"].*")
 
 
 class InvalidServiceFile(ValueError):
@@ -49,6 +57,8 @@ class ServiceDefinition:
     service: str
     settings: Mapping[str, Setting]  # by the flag's name without --
     command: tuple[str, ...] = ()
+    environment: Mapping[str, str] = field(default_factory=dict, repr=False)
+    directory: str | None = None
 
 
 def read_services(content: bytes, *, is_json: bool = False, is_hcl: bool = False) -> list[ServiceDefinition]:
@@ -96,7 +106,8 @@ def _parse(content: bytes, *, is_json: bool, is_hcl: bool) -> Node | None:
         raise InvalidServiceFile(error.lineno, f"this is not JSON: {error.msg}") from None
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark else 1
-        raise InvalidServiceFile(line, f"this is not YAML: {error.problem}") from None
+        problem = _QUOTED_NAME.sub(r"\1; quote a value that begins with *, & or !", str(error.problem))
+        raise InvalidServiceFile(line, f"this is not YAML: {problem}") from None
     except (yaml.YAMLError, RecursionError) as error:
         raise InvalidServiceFile(1, f"this is not YAML: {error}") from None
 
@@ -117,15 +128,28 @@ def _definition(node: Node, *, is_consul: bool = False) -> ServiceDefinition:
     if "service" not in entries:
         hint = ": write it instead of 'name'" if "name" in entries else ""
         raise InvalidServiceFile(line_of(node), f"there is no 'service'{hint}")
-    command: tuple[str, ...] = ()
-    if "command" in entries:
-        command = _command(entries["command"][1])
     settings = {
-        name: Setting(texts(name, value), line)
+        name: _setting(name, line, value)
         for name, (line, value) in entries.items()
-        if name not in ("service", "command")
+        if name not in ("service", *COMMAND_FIELDS)
     }
-    return ServiceDefinition(line_of(node), text("service", entries["service"][1]), settings, command)
+    for name in COMMAND_FIELDS:
+        if name in entries and "command" not in entries:
+            raise InvalidServiceFile(entries[name][0], f"{name}: requires a command, but none is given")
+    return ServiceDefinition(
+        line_of(node),
+        text("service", entries["service"][1]),
+        settings,
+        _command(entries["command"][1]) if "command" in entries else (),
+        _environment(entries["environment"][1]) if "environment" in entries else {},
+        _directory(entries["directory"][1]) if "directory" in entries else None,
+    )
+
+
+def _setting(name: str, line: int, node: Node) -> Setting:
+    if isinstance(node, MappingNode):
+        raise InvalidServiceFile(line, f"{name}: expected a single value; only 'environment' takes a mapping")
+    return Setting(texts(name, node), line)
 
 
 def _command(node: Node) -> tuple[str, ...]:
@@ -137,7 +161,41 @@ def _command(node: Node) -> tuple[str, ...]:
             raise InvalidServiceFile(line_of(node), f"command: {str(error).lower()}") from None
     if not words or not words[0]:
         raise InvalidServiceFile(line_of(node), "command: must not be empty")
+    if assignment := _ASSIGNMENT.match(words[0]):
+        raise InvalidServiceFile(
+            line_of(node), f"command: no shell runs it, so set {assignment[1]} under 'environment'"
+        )
     return words
+
+
+def _environment(node: Node) -> dict[str, str]:
+    """Parses the variables. No error contains a value, which may be a secret."""
+    if node.tag == NULL:
+        return {}
+    if not isinstance(node, MappingNode):
+        raise InvalidServiceFile(line_of(node), "environment: expected a mapping, such as {NAME: value}")
+    variables = {}
+    for key, value in node.value:
+        name, line = text("environment", key), line_of(key)
+        if not _VARIABLE_NAME.fullmatch(name):
+            raise InvalidServiceFile(
+                line, "environment: expected NAME: value, without = or spaces in the name"
+            )
+        if name in variables:
+            raise InvalidServiceFile(line, f"environment: {name}: duplicate key")
+        variables[name] = text(f"environment: {name}", value)
+        if value.tag == NULL or value.tag.startswith("!") or "\0" in variables[name]:
+            raise InvalidServiceFile(
+                line, f"environment: {name}: the value is missing or invalid; put it in quotes"
+            )
+    return variables
+
+
+def _directory(node: Node) -> str:
+    path = text("directory", node)
+    if not path.startswith("/") or "\0" in path:
+        raise InvalidServiceFile(line_of(node), f"directory: expected an absolute path, but got {path!r}")
+    return path
 
 
 def line_of(node: Node) -> int:
