@@ -10,15 +10,16 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-from kvstore.client import Client, ClientError
+from kvstore.client import Client, ClientError, Op, RangeResult
 from kvstore.client.errors import PermissionDenied
+from kvstore.client.requests import prefix_end
 from kvstore.services.readiness.condition import Condition, condition_of
 from kvstore.services.readiness.stored import follow_view
-from kvstore.shared.instance import Instance, prefix
-from kvstore.shared.instance_table import InstanceTable
+from kvstore.shared.instance import Instance, drain_key, prefix
+from kvstore.shared.instance_table import InstanceTable, Item
 
 if TYPE_CHECKING:
     from kvstore.client import View
@@ -27,9 +28,15 @@ OUTAGE_S = 5.0
 """The seconds without contact with the store that count as an outage. An election takes less time."""
 RECHECK_S = 1.0
 """The longest wait in seconds for a change in the store, and the pause before a failed watch is retried."""
+WATCHED_KEYS_MAX = 32
+"""The most keys of a service that is watched as a whole. Such watches cost the store the square of that number."""
+PAGE_KEYS = 8
+"""The number of keys, about 2 kB, that one check reads while it searches a larger service for a replacement."""
 
 
-def has_replacement(instance: Instance, condition: Condition, stored: InstanceTable) -> bool:
+def has_replacement(
+    instance: Instance, condition: Condition, stored: Iterable[tuple[bytes, Instance]]
+) -> bool:
     """Returns whether a usable instance that is better than `condition` shares requests with the instance."""
     return any(
         other.is_ready and other.weight and condition_of(other) > condition
@@ -48,7 +55,7 @@ def _is_same(stored: Instance, instance: Instance) -> bool:
 
 class Siblings:
     """The other instances of an instance's service. They are watched from the first question until close(), so a
-    healthy instance costs the store nothing."""
+    healthy instance costs the store nothing. A large service is searched instead, one page per question."""
 
     def __init__(self, client: Client, instance: Callable[[], Instance]) -> None:
         """`instance` returns the instance with its present address."""
@@ -58,6 +65,12 @@ class Siblings:
         self._changed = asyncio.Event()
         self._view: View | None = None
         self._stored: InstanceTable | None = None
+        self._found: InstanceTable | None = (
+            None  # the search's candidate as last read; None if the service is small
+        )
+        self._cursor = (
+            b""  # the candidate's key; close() keeps it, so that brief faults also reach every page
+        )
         self._is_forbidden = False
         self._contact_lost_at = math.inf
 
@@ -65,22 +78,25 @@ class Siblings:
         """Returns whether the instance may leave its requests to others. If the instance is in service, the caller
         must have published `condition`."""
         await self._watch()
-        if not self._has_replacement(condition):
+        if self._found is None and not self._has_replacement(condition):
             return False
         is_published = await self._until(lambda: self._is_published(condition), RECHECK_S)
+        if is_published:  # A sibling that is read earlier may still yield to this instance.
+            await self._search(condition)
         return is_published and self._has_replacement(condition)
 
     async def until_needed(self) -> None:
         """Waits until no healthy instances can take the requests of the withdrawn instance."""
         await self._watch()
+        await self._search(Condition.FLAPPING)
         while not await self._until(lambda: not self._has_replacement(Condition.FLAPPING), RECHECK_S):
-            pass
+            await self._search(Condition.FLAPPING)
 
     def close(self) -> None:
         """Stops watching until the next question."""
         if self._task is not None:
             self._task.cancel()
-            self._task = self._view = self._stored = None
+            self._task = self._view = self._stored = self._found = None
             self._is_forbidden, self._contact_lost_at = False, math.inf
 
     def _has_replacement(self, condition: Condition) -> bool:
@@ -94,7 +110,34 @@ class Siblings:
         instance = self._instance()
         # During an outage, only containers can still join or leave a proxy (local_proxy.py).
         may_be_outdated = bool(instance.name) and now - self._contact_lost_at >= OUTAGE_S
-        return not may_be_outdated and has_replacement(instance, condition, self._stored)
+        return not may_be_outdated and has_replacement(instance, condition, self._found or self._stored)
+
+    async def _search(self, condition: Condition) -> None:
+        """Rereads the candidate in a large service. Unless it is a replacement, takes another from the next page."""
+        if self._found is None or self._view is None or self._view.status.state != "running":
+            return
+        with contextlib.suppress(ClientError, TimeoutError):  # Like a view, the search keeps its last result.
+            async with asyncio.timeout(OUTAGE_S):
+                if not has_replacement(self._instance(), condition, await self._read_candidate()):
+                    await self._next_candidate(condition)
+                    await self._read_candidate()  # Its drain key may be on a later page.
+
+    async def _next_candidate(self, condition: Condition) -> None:
+        instance, page, root = self._instance(), InstanceTable(), prefix(self._instance().service)
+        kvs = (await self._client.get(self._cursor + b"\0", range_end=prefix_end(root), limit=PAGE_KEYS)).kvs
+        if len(kvs) < PAGE_KEYS:
+            kvs += (await self._client.get(root, prefix=True, limit=PAGE_KEYS - len(kvs))).kvs
+        page.apply(Item(kv.key, kv.value) for kv in kvs)
+        better = (key for key, other in page if has_replacement(instance, condition, [(key, other)]))
+        self._cursor = next(better, kvs[-1].key if kvs else root)
+
+    async def _read_candidate(self) -> InstanceTable:
+        self._cursor = self._cursor or self._instance().key
+        result = await self._client.txn(success=[Op.get(self._cursor), Op.get(drain_key(self._cursor))])
+        kvs = (kv for read in result.responses if isinstance(read, RangeResult) for kv in read.kvs)
+        self._found = InstanceTable()
+        self._found.apply(Item(kv.key, kv.value) for kv in kvs)
+        return self._found
 
     def _is_published(self, condition: Condition) -> bool:
         instance = self._instance()
@@ -111,7 +154,10 @@ class Siblings:
     async def _follow(self) -> None:
         while True:
             try:
-                async with self._client.view(prefix(self._instance().service)) as self._view:
+                root, self._found = prefix(self._instance().service), None
+                if (await self._client.get(root, prefix=True, count_only=True)).count > WATCHED_KEYS_MAX:
+                    root, self._found = self._instance().key, InstanceTable()  # for _is_published()
+                async with self._client.view(root) as self._view:
                     await follow_view(self._view, self._on_change)
             except PermissionDenied:
                 self._stored, self._is_forbidden = None, True

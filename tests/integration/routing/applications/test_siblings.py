@@ -1,0 +1,118 @@
+"""In a large service, an instance finds any replacement, and reads a bounded number of keys for each check."""
+
+import asyncio
+import contextlib
+import re
+from dataclasses import replace
+from random import Random
+
+import aiohttp
+import pytest
+
+from kvstore.client import Client, Op
+from kvstore.services.readiness.checks.siblings import Siblings
+from kvstore.services.readiness.condition import STORED_ANSWERS, Condition
+from kvstore.shared.instance import Instance, State, drain_key, drain_value, encode, prefix
+from tests.support.depth import scaled
+from tools.launcher.waiting import until
+
+COUNT = 60
+QUESTIONS = 25  # enough to read every page twice
+SLOW = STORED_ANSWERS[Condition.SLOW]
+
+
+@pytest.fixture
+async def client(env):
+    async with Client(env.endpoint) as connected:
+        yield connected
+        await connected.delete(prefix(env.service), prefix=True)
+
+
+def slow_instances(env, count=COUNT):
+    """The other keys sort between the first instance's key and its drain key."""
+    names = ["web", *(f"web-{number:03}" for number in range(1, count))]
+    return [Instance(env.service, name, "127.0.0.1:1", routes=("a.example",), answer=SLOW) for name in names]
+
+
+async def put(client, *instances):
+    await client.txn(success=[Op.put(instance.key, encode(instance)) for instance in instances])
+
+
+async def finds_replacement(siblings):
+    for _ in range(QUESTIONS):
+        if await siblings.can_replace(Condition.SLOW):
+            return True
+    return False
+
+
+@pytest.mark.parametrize("seed", range(scaled(4)))
+async def test_exactly_the_usable_better_instances_are_found_wherever_they_are(env, client, seed):
+    random, instances = Random(seed), slow_instances(env)
+    await put(client, *instances)
+    drained, own, *others = instances[0], *random.sample(instances[1:], 7)
+    useless = [{"weight": 0}, {"state": State.FAILED}, {"routes": ("b.example",)}]
+    await put(client, *(replace(others.pop(), answer="", **change) for change in useless))
+    await put(client, replace(drained, answer=""))
+    await client.put(drain_key(drained.key), drain_value(0))
+    with contextlib.closing(Siblings(client, lambda: own)) as siblings:
+        for other in others:
+            assert not await finds_replacement(siblings)
+            await put(client, replace(other, answer=""))
+            assert await finds_replacement(siblings)
+            assert await siblings.can_replace(Condition.SLOW), "the replacement is remembered"
+            await put(client, other)
+
+
+async def test_brief_faults_continue_the_search(env, client):
+    own, *others = slow_instances(env)
+    await put(client, own, *others[:-1], replace(others[-1], answer=""))
+    siblings = Siblings(client, lambda: own)
+
+    async def ask_once():
+        with contextlib.closing(siblings):
+            return await siblings.can_replace(Condition.SLOW)
+
+    await until(ask_once)
+
+
+async def test_instance_yields_only_after_its_condition_is_stored(env, client):
+    instances = [replace(instance, answer="") for instance in slow_instances(env)]
+    await put(client, *instances)
+    with contextlib.closing(Siblings(client, lambda: instances[5])) as siblings:
+        assert not await siblings.can_replace(Condition.SLOW)
+        await put(client, replace(instances[5], answer=SLOW))
+        assert await finds_replacement(siblings)
+
+
+async def test_flapping_instance_is_needed_once_its_replacement_fails(env, client):
+    own, healthy, *others = slow_instances(env)
+    await put(client, replace(own, state=State.FAILED), replace(healthy, answer=""), *others)
+    with contextlib.closing(Siblings(client, lambda: own)) as siblings:
+        assert await finds_replacement(siblings)
+        needed = asyncio.create_task(siblings.until_needed())
+        await asyncio.sleep(0.1)
+        assert not needed.done()
+        await put(client, healthy)
+        await until(needed.done)
+        await needed
+
+
+async def test_cost_of_a_check_does_not_grow_with_the_service(env, client):
+    async def sent_bytes():
+        async with aiohttp.request("GET", f"http://{env.endpoint}/metrics") as response:
+            return float(
+                re.search(r"^etcd_network_client_grpc_sent_bytes_total (.+)", await response.text(), re.M)[1]
+            )
+
+    async def cost(count):
+        instances = slow_instances(env, count)
+        for batch in range(0, count, COUNT):
+            await put(client, *instances[batch : batch + COUNT])
+        before = await sent_bytes()
+        with contextlib.closing(Siblings(client, lambda: instances[1])) as siblings:
+            for _ in range(3):
+                assert not await siblings.can_replace(Condition.SLOW)
+        return await sent_bytes() - before
+
+    small_cost = await cost(COUNT)
+    assert 0 < await cost(10 * COUNT) < 2 * small_cost
