@@ -13,7 +13,7 @@ Sources of Plans
 
 Health checks
   checks/              the probes, the loop that repeats them, and the decision whether an instance is ready
-  condition.py         ranks ready instances: healthy, rate-limited or slow
+  condition.py         ranks ready instances: healthy, flapping, rate-limited or slow
 
 Registration
   registration.py      keeps an instance up to date in the store

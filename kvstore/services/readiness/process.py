@@ -50,13 +50,12 @@ class Child:
         if not self.exited.done():
             self.group.signal(number)
 
-    def describe_exit(self) -> str:
-        """Returns how the command has exited, such as "exited with status 1" or "was killed by SIGSEGV"."""
-        code = self._popen.returncode
-        if code >= 0:
-            return f"exited with status {code}"
+    @property
+    def killed_by(self) -> str | None:
+        """The name of the signal that has killed the command, if any."""
+        number = -(self._popen.returncode or 0)
         names = {member.value: member.name for member in signal.Signals}
-        return f"was killed by {names.get(-code, f'signal {-code}')}"
+        return names.get(number, f"signal {number}") if number > 0 else None
 
     def reaped(self, wait_status: int) -> None:
         code = os.waitstatus_to_exitcode(wait_status)

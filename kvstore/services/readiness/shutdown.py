@@ -63,7 +63,12 @@ class Shutdown:
             self.has_command_finished = done.result() == 0 and not self.reason.done()
             may_be_daemon = done.result() == 0 and loop.time() - started_at < BACKGROUND_S
             hint = " (if it runs on in the background, start it in the foreground)" if may_be_daemon else ""
-            self.end(f"the command {child.describe_exit()}{hint}")
+            how = (
+                f"was killed by {child.killed_by}"
+                if child.killed_by
+                else f"exited with status {done.result()}"
+            )
+            self.end(f"the command {how}{hint}")
 
         child.exited.add_done_callback(exited)
 

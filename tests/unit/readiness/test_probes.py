@@ -217,6 +217,7 @@ async def test_the_last_output_line_of_a_failed_command_is_reported(children):
     reason = "exit status 2: localhost:5432 - no response"
     assert await ask(check, children=children) == Answer(False, reason)
     assert await ask("cmd:exit 3", children=children) == Answer(False, "exit status 3")
+    assert await ask("cmd:kill -USR1 $$", children=children) == Answer(False, "killed by SIGUSR1")
 
 
 async def test_several_checks_all_have_to_succeed(children):

@@ -124,10 +124,9 @@ class CommandProbe(Probe):
                 child.signal_group(signal.SIGKILL)
             if status == 0:
                 return Answer(True)
+            reason = f"exit status {status}" if child.killed_by is None else f"killed by {child.killed_by}"
             last_line = _last_line(output)
-            return Answer(
-                False, f"exit status {status}: {last_line}" if last_line else f"exit status {status}"
-            )
+            return Answer(False, f"{reason}: {last_line}" if last_line else reason)
 
     def _timeout_reason(self) -> str:
         return f"the check command did not exit within {self._timeout_s:g} s and was killed"

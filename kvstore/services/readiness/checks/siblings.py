@@ -65,12 +65,9 @@ class Siblings:
         self._changed = asyncio.Event()
         self._view: View | None = None
         self._stored: InstanceTable | None = None
-        self._found: InstanceTable | None = (
-            None  # the search's candidate as last read; None if the service is small
-        )
-        self._cursor = (
-            b""  # the candidate's key; close() keeps it, so that brief faults also reach every page
-        )
+        self._found: InstanceTable | None = None  # the candidate as last read; None in a small service
+        # The candidate's key. close() keeps it, so that a series of brief faults also reaches every page.
+        self._cursor = b""
         self._is_forbidden = False
         self._contact_lost_at = math.inf
 
