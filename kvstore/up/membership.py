@@ -94,6 +94,7 @@ def settle(directory: HostDirectory, request: Request, launch: Launch) -> Host:
         _resume(directory, request, launch)
     elif isinstance(host, Unenrolled) and host.has_certs:
         unmanaged.resume(directory, launch)
+        unit_identities.publish(directory.path)
     else:
         raise Refused(
             f"{directory.path} belongs to a cluster that this host has not finished joining or recovering: pass a "

@@ -15,8 +15,13 @@ from pathlib import Path
 from kvstore.client.tls import CLIENT_FILES
 from kvstore.shared.system.durable import write_file
 from kvstore.shared.system.units import EXTERNAL_MARKER, IDENTITIES
+from kvstore.up import layout
+from kvstore.up.kinds import Managed, identify
 
 USERS = ("announcer", "router", "backup")
+UNIT_USERS = {"router": "unit-router", "backup": "unit-backup"}
+"""The users of an unmanaged cluster that exist only for the units, by role preset. Their names differ from the presets'
+because an operator may have given users of those names more rights."""
 _CONTEXT = "current-context: up\ncontexts:\n  up:\n    endpoints: '{endpoints}'\n    certs-dir: {mirror}\n"
 
 
@@ -40,17 +45,31 @@ def publish(directory: Path) -> None:
     skips a user whose group does not exist. Raises OSError."""
     if not (runtime_directory := unit_directory()):
         return
+    is_managed = isinstance(identify(directory), Managed)
     for user in USERS:
-        identity, mirror = directory / "identity" / user, runtime_directory / user
-        if not all((identity / name).exists() for name in CLIENT_FILES):
+        identity = directory / layout.IDENTITY / user if is_managed else _unmanaged_identity(directory, user)
+        mirror = runtime_directory / user
+        if identity is None or not all((identity / name).exists() for name in CLIENT_FILES):
             shutil.rmtree(mirror, ignore_errors=True)
             continue
         endpoints = (directory / "endpoints").read_text().strip()
         contents = {name: (identity / name).read_bytes() for name in CLIENT_FILES}
         contents["kvctl.yaml"] = _CONTEXT.format(endpoints=endpoints, mirror=mirror).encode()
-        contents["client.env"] = f"KVCTL_CONFIG={mirror}/kvctl.yaml\n".encode()
+        # The units of an unmanaged host may name a context of their own, which this variable would override. Without
+        # the variable, kvctl selects the mirror only if nothing else is configured.
+        contents["client.env"] = f"KVCTL_CONFIG={mirror}/kvctl.yaml\n".encode() if is_managed else b""
         with contextlib.suppress(KeyError):
             _update(mirror, contents, grp.getgrnam(f"kvstore-{user}").gr_gid)
+
+
+def _unmanaged_identity(directory: Path, user: str) -> Path | None:
+    """Returns the certificate directory that an unmanaged host shares with a unit, or None if it must share none."""
+    # Until the setup has enabled authentication, every certificate has full access.
+    if (directory / layout.SETUP_MARKER).exists():
+        return None
+    if user == "backup" and not (directory / layout.MEMBER_DATA).exists():
+        return None
+    return directory / layout.CERTS / "clients" / UNIT_USERS.get(user, user)
 
 
 def _update(mirror: Path, contents: dict[str, bytes], group_id: int) -> None:

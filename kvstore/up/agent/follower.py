@@ -28,6 +28,7 @@ from kvstore.up.files import HostFiles
 from kvstore.up.managed import address, former_member, generation, known_members, settings
 from kvstore.up.managed.state import HostState
 from kvstore.up.status import part_of
+from kvstore.up.unmanaged.unit_users import UnitUsers
 from kvstore.version import VERSION
 
 PROBE_S, MEMBER_PROBE_S = 60.0, 10.0
@@ -38,12 +39,14 @@ log = logging.getLogger(__name__)
 
 
 class Follower:
-    """Keeps the host's endpoints equal to the voters' client URLs, which is all that an unmanaged host follows."""
+    """Keeps the host's endpoints equal to the voters' client URLs, and provides the units' identities. An unmanaged
+    host follows nothing else."""
 
     def __init__(self, files: HostFiles, certs: Path) -> None:
         self._files, self._certs = files, certs
         self._newcomers: list[str] = []  # the likely client URLs of members that do not vote yet
         self.settled_view: View | None = None  # set if the last round has left nothing to do
+        self._unit_users = UnitUsers(files)
 
     async def follow(self, client: Client, state: HostState, supervisor: dict[str, Any]) -> None:
         """Runs one round, given the supervisor's report or {}. Raises ClientError, HostsError and OSError."""
@@ -52,6 +55,9 @@ class Follower:
             # `kvctl host adopt` may have moved the member since the round began.
             if state == self._files.state():
                 self._save_endpoints(view, state)
+        if unit_identities.unit_directory():
+            await self._unit_users.provide()
+            unit_identities.publish(self._files.path)
 
     async def probe_if_due(self, client: Client, state: HostState) -> None:
         """Makes the comparisons with the members that fall between two rounds. Raises like follow()."""

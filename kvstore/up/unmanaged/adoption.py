@@ -23,6 +23,7 @@ from kvstore.up.managed import enrollment
 from kvstore.up.managed.founding import secret_in
 from kvstore.up.managed.settings import with_sealed_key
 from kvstore.up.managed.state import HostState
+from kvstore.up.unmanaged import unit_users
 from kvstore.up.unmanaged.certificates import Certificates
 
 TIMEOUT_S = 30.0
@@ -38,6 +39,9 @@ async def adopt(directory: HostDirectory, name: str, address: str, flags: Mappin
     async with Client(files.endpoints(), certs_dir=files.identity("admin"), timeout_s=TIMEOUT_S) as client:
         # This saves the copy of the records, without which the host could not move offline.
         await Registrar(client, files.secret(), state.id, files.path / layout.RECORDS_COPY).upkeep()
+        # The units now get this host's own identities, but those of other hosts may still run with copies.
+        if len(await client.members()) == 1:
+            await unit_users.revoke(client, files.path)
     files.remove(f"{layout.CERTS}/{CA_KEY}")
     return state
 

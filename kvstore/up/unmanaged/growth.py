@@ -15,6 +15,7 @@ from kvstore.certs.names import CertsError, Member
 from kvstore.shared.instance import ROOT, is_loopback, split_address
 from kvstore.up import docker, status
 from kvstore.up.directory import DEFAULT_PATH, HostDirectory
+from kvstore.up.unit_identities import UNIT_USERS
 from kvstore.up.unmanaged.certificates import USERS, Certificates
 
 
@@ -79,7 +80,11 @@ def next_steps(directory: Directory, member: Member, *, is_new: bool) -> str:
     member_dir, address = directory.holder("member", member.name).path, member.hosts[0]
     if not is_new and (is_own_address(address) or is_secondary(address)):
         return f"Created {member_dir}. Restart `kvctl up` on this host."
-    paths = [f"members/{member.name}", *(f"clients/{user}" for user in USERS), "proxy.secret"]
+    users = [
+        *USERS,
+        *(user for user in UNIT_USERS.values() if directory.holder("client", user).path.exists()),
+    ]
+    paths = [f"members/{member.name}", *(f"clients/{user}" for user in users), "proxy.secret"]
     sources = " ".join(shlex.quote(f"certs/{path}") for path in paths)
     target = f"root@[{address}]" if ":" in address else f"root@{address}"
     start = (
