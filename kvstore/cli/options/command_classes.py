@@ -97,7 +97,7 @@ class Command(_CommonFlags, click.Command):
     def invoke(self, ctx: click.Context) -> Any:
         # `kvctl up` may be about to create the configuration file, so it selects a context itself.
         if isinstance(ctx.obj, Settings) and not is_among(command_name(ctx), (*OFFLINE, "up")):
-            ctx.obj = ctx.obj.with_context()
+            ctx.obj = ctx.obj.with_context(is_announcer=is_among(command_name(ctx), ("announce",)))
         settings = ctx.obj
         if isinstance(settings, Settings) and settings.discovery_srv:
             discovered = discover(

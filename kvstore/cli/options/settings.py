@@ -79,9 +79,10 @@ class Settings:
         values = {**vars(self), "endpoints": ",".join(self.endpoints)}
         return {key: values[name] for key in FIELDS if (name := key.replace("-", "_")) in self.sources}
 
-    def with_context(self) -> Settings:
+    def with_context(self, *, is_announcer: bool = False) -> Settings:
         """Returns the settings with the missing values filled in from the selected or current context, if one applies.
-        Raises CommandFailed."""
+        Without any configuration, a systemd unit or an announcer uses its identity from kvstore-up.service. Raises
+        CommandFailed."""
         if "context" in self.sources and not self.context:  # typically an unset variable in a script
             raise bad_arguments("--context is empty: `kvctl context list` shows the names")
         if self.sources.get("context", "").startswith("--"):
@@ -94,21 +95,27 @@ class Settings:
         given = self.given()
         if self.discovery_srv:
             given["endpoints"] = ",".join(self.endpoints)
+        unit_user = os.environ.get("_KVCTL_UNIT_IDENTITY")
         try:
             name, context_settings = contexts.select(self.context, given, os.environ)
             has_cluster = (
                 name or given.keys() & {"endpoints", *contexts.PATHS} or "KVCTL_CONFIG" in os.environ
             )
-            if not has_cluster and (user := os.environ.get("_KVCTL_UNIT_IDENTITY")):
+            if not has_cluster and unit_user:
                 from kvstore.cli.unit_identity import wait_for_identity  # Only systemd units need it.
 
-                wait_for_identity(user)
+                wait_for_identity(unit_user)
                 name, context_settings = contexts.select(self.context, given, os.environ)
         except ValueError as error:
             raise CommandFailed(str(error)) from None
         self._warn_if_redirected(name)
         if not name:
-            return replace(self, context="")
+            endpoints = self.endpoints
+            if (unit_user or is_announcer) and not has_cluster and not self._is_configured():
+                from kvstore.cli.unit_identity import until_identity  # Short commands do not need it.
+
+                endpoints = until_identity(endpoints, unit_user or "announcer")
+            return replace(self, context="", endpoints=endpoints)
         if source := self._variable("endpoints"):
             click.echo(f'Warning: {source} overrides the endpoints of context "{name}"', err=True)
         changes: dict[str, Any] = {key.replace("-", "_"): value for key, value in context_settings.items()}
@@ -118,6 +125,11 @@ class Settings:
             endpoints = followed(split_endpoints(context_settings["endpoints"]), origin)
         changes.update(context=name, endpoints=endpoints)
         return replace(self, **changes)
+
+    def _is_configured(self) -> bool:
+        """Returns whether the user has chosen how to connect, which includes a file without a current context."""
+        has_setting = not self.sources.keys().isdisjoint((*CONNECTION, "insecure_transport"))
+        return has_setting or os.path.exists(location(os.environ))
 
     def _variable(self, name: str) -> str:
         """Returns the environment variable that gave a setting, or "" if none did."""

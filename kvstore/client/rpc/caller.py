@@ -34,7 +34,7 @@ from kvstore.client.rpc.methods import AUTHENTICATE, Method
 from kvstore.client.rpc.permissions import advise
 from kvstore.client.rpc.settings import DefaultEndpoint as DefaultEndpoint  # re-exported for compatibility
 from kvstore.client.rpc.settings import Settings as Settings
-from kvstore.client.rpc.sources import source_of
+from kvstore.client.rpc.sources import Fallback, source_of
 from kvstore.client.threads import forks
 from kvstore.client.tls import Tls, TlsContext
 from kvstore.client.transport.channel import Channel
@@ -387,7 +387,7 @@ class Caller:
 
     def _follow(self, loop: asyncio.AbstractEventLoop) -> None:
         """Applies changes of the files, and schedules the next check. The timer does not keep this object alive."""
-        if self.closed or loop is not self._loop:
+        if self.closed or loop is not self._loop or self._source is None:
             return
         follow = weakref.WeakMethod(self._follow)
         loop.call_later(ticks.until_next_s(FOLLOW_S), lambda: (alive := follow()) and alive(loop))
@@ -402,8 +402,12 @@ class Caller:
             values = self._source.read()
             endpoints = parse_endpoints(values["endpoints"])
             ca_file, cert_file, key_file = (values.get(key, "") for key in ("cacert", "cert", "key"))
-            if self.settings.tls is not None and (ca_file or cert_file):
-                tls = replace(self.settings.tls, ca_file=ca_file, cert_file=cert_file, key_file=key_file)
+            if (self.settings.tls is not None or isinstance(self._source, Fallback)) and (
+                ca_file or cert_file
+            ):
+                tls = replace(
+                    self.settings.tls or Tls(), ca_file=ca_file, cert_file=cert_file, key_file=key_file
+                )
                 if self._tls is None:
                     self._tls = TlsContext(tls)
                 elif tls != self._tls.settings:
@@ -458,6 +462,11 @@ class Caller:
         clock = asyncio.get_running_loop().time
         started = clock()
         await self._channel(endpoint).connect(timeout_s)
+        if not self.has_connected and isinstance(self._source, Fallback):
+            self._source.note_connection(endpoint)
+            self._read_source()
+            if self._source.is_fixed:
+                self._source = None
         self.has_connected = True
         if self._login is not None:
             await self._login.prepare(endpoint, timeout_s - (clock() - started))

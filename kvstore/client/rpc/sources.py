@@ -6,11 +6,11 @@ A file that is missing, empty or invalid changes nothing, because it may be in t
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 
 from kvstore.client import contexts
-from kvstore.client.endpoints import parse_endpoints
+from kvstore.client.endpoints import Endpoint, parse_endpoints
 from kvstore.shared.text_files import SETTINGS_BYTES_MAX
 
 ENDPOINTS_FILE_VARIABLE = "_KVCTL_ENDPOINTS_FILE"
@@ -88,6 +88,36 @@ class ContextSource:
             self._context = contexts.with_separate_files(contexts.load(self._path).settings(self._name))
             self._stamp = stamp
         return self._context
+
+
+class Fallback:
+    """Default endpoints, to which those of another source are added once `find` returns one. The two may be different
+    clusters, so the first connection selects one of them for good."""
+
+    def __init__(self, endpoints: Iterable[str], find: Callable[[], Source | None]) -> None:
+        self._default, self._find = ",".join(endpoints), find
+        self._found: Source | None = None
+        self._has_connected = False
+
+    @property
+    def is_fixed(self) -> bool:
+        """Whether the default endpoints have been selected, so that nothing is left to follow."""
+        return self._has_connected and self._found is None
+
+    def note_connection(self, endpoint: Endpoint) -> None:
+        if not self._has_connected and endpoint in parse_endpoints(self._default):
+            self._found = None
+        self._has_connected = True
+
+    def read(self) -> Mapping[str, str]:
+        if self._found is None and not self._has_connected:
+            self._found = self._find()
+        if self._found is None:
+            return {"endpoints": self._default}
+        values = self._found.read()
+        if self._has_connected:
+            return values
+        return {**values, "endpoints": f"{values['endpoints']},{self._default}"}
 
 
 def context_source(path: str, name: str, given: Mapping[str, str]) -> Source | None:
