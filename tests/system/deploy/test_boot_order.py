@@ -31,6 +31,7 @@ SERVER = "#!/bin/sh\nexec python3 -m http.server -d /srv ${1:-8080} 2>/dev/null\
 UP_FLAGS = "--address 10.0.0.1 --listen :80 --engine none -- --status-listen 10.0.0.1:8001"
 FILES = {
     "srv/healthz": "ok",
+    "etc/sysusers.d/api.conf": "u api",
     "usr/bin/api-server": SERVER,
     "opt/web/v1/server": SERVER,
     "etc/web/9001.env": "VERSION=v1",
@@ -100,7 +101,9 @@ def machine(tmp_path_factory):
             write(root / name, text)
         host = Machine(root)
         try:
-            host.check_output("dpkg -i /kvstore.deb; mkdir -p /backup /log /volumes/{backup,log/kv}")
+            host.check_output(
+                "dpkg -i /kvstore.deb; systemd-sysusers; mkdir -p /backup /log /volumes/{backup,log/kv}"
+            )
             yield host
         finally:
             host.cut_power()

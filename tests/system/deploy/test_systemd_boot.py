@@ -5,17 +5,15 @@ import time
 
 import pytest
 
-from tests.system.containers.image import ROOT, wheels
+from tests.system.containers.image import wheels
 from tests.system.deploy.booted import booted
 from tests.system.deploy.fleet import block
 from tests.system.installed import copy_tracked
-from tools.code_blocks import blocks
 from tools.launcher.programs import require_root
 from tools.launcher.waiting import wait_for
 
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(900)]
-PAGE = (ROOT / "docs/how-to/systemd.md").read_text()
-INSTALL, ANNOUNCE, ROUTE = [each.text for each in blocks(PAGE) if each.label == "root"]
+INSTALL, ANNOUNCE, ROUTE = (block("systemd", text) for text in ("pip install", "announce@nginx", "route@web"))
 WEB_SERVER_UNIT = "[Service]\nExecStart=python3 -m http.server 8000\n"
 
 
