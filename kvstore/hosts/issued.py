@@ -18,7 +18,7 @@ from kvstore.certs.revocation import is_revoked
 from kvstore.hosts import pem, vault
 from kvstore.hosts.records import ISSUED, Fleet, Issued, fingerprint
 
-SHARED = ("clients/announcer", "clients/proxy")
+SHARED = ("clients/announcer", "clients/proxy", "clients/unit-backup", "clients/unit-router")
 """The certificates that all hosts had in common before the adoption."""
 
 

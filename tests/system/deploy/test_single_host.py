@@ -181,7 +181,7 @@ def test_commands_have_the_documented_restrictions(host):
 
 def test_the_status_shows_a_crashing_service_file(host):
     (host.root / "srv/blog/broken").touch()
-    host.check_output("kill -KILL $(pidof node)")
+    host.check_output("kill -KILL $(cat /proc/$(systemctl show -P MainPID kvstore-services)/task/*/children)")
     host.wait_status(1, "blog.*the command exited with status 3")
     (host.root / "srv/blog/broken").unlink()
     host.wait_served()
