@@ -172,7 +172,7 @@ async def delay_an_announcement(balancer, registration, instance, newer_weight):
     balancer.stall()
     registration.hold(replace(instance, weight=2))
     registration.hold(newer_weight and replace(instance, weight=newer_weight))
-    while registration._stream in (None, old_stream):
+    while registration._stream in (None, old_stream):  # noqa: ASYNC110 - until() would miss the moment
         await asyncio.sleep(0)
 
 
