@@ -22,7 +22,7 @@ ERROR = Answer(False, "HTTP status 503")
 LIMITED = Answer(False, "HTTP status 429", failure=Failure.RATE_LIMITED)
 UNCONNECTED = Answer(False, "no connection", failure=Failure.TIMEOUT)
 HUNG = Answer(False, "no response", failure=Failure.SLOW_RESPONSE)
-LATE = Answer(False, "no response", failure=Failure.LATE_RESPONSE)
+LATE = Answer(False, "no response in time", failure=Failure.SLOW_RESPONSE)
 ALONE = None
 
 
@@ -62,9 +62,13 @@ class Script(Probe):
         answer = self._step.answer
         return Answer(answer.ok, answer.reason, failure=answer.failure)
 
+    def with_timeout(self, timeout_s):
+        late_answer = PASSED if self._step.answer is LATE else HUNG
+        return SimpleNamespace(ask=lambda: asyncio.sleep(0, late_answer))
+
     async def can_replace(self, condition):
         assert self._step.condition in (None, condition), "the condition must be published first"
-        return self._step.sibling is not ALONE and self._step.sibling > condition
+        return self._step.sibling is not ALONE and self._step.sibling > min(condition, Condition.RATE_LIMITED)
 
     async def until_needed(self):
         if self._step.sibling is Condition.HEALTHY:
@@ -108,7 +112,7 @@ def test_withdrawn_instance_returns_only_with_a_sign_of_life(play, seed):
     steps = play(zip(answers, siblings), rise=random.randint(1, 2), max_flips=random.choice([0, 3]))
     for before, step in pairwise(steps):
         if before.condition is None and step.condition is not None:
-            assert step.answer.ok or step.answer.failure in (Failure.RATE_LIMITED, Failure.LATE_RESPONSE)
+            assert step.answer in (PASSED, LIMITED) or before.answer is LATE
 
 
 @pytest.mark.parametrize("sign", [PASSED, LIMITED, LATE])
@@ -116,7 +120,8 @@ def test_hung_instance_stays_out_until_it_responds_and_then_stays_in(play, sign)
     replaced = [(answer, Condition.HEALTHY) for answer in (PASSED, HUNG, HUNG, LATE, HUNG)]
     alone = [(answer, ALONE) for answer in (HUNG, UNCONNECTED, ERROR, HUNG, sign, HUNG, HUNG, HUNG)]
     serving = [step.condition is not None for step in play(replaced + alone)]
-    assert serving == [True] * 2 + [False] * 7 + [True] * 4
+    delay = sign is LATE  # The late response arrives after its check.
+    assert serving == [True] * 2 + [False] * (7 + delay) + [True] * (4 - delay)
 
 
 FLAPPING_POLICY = {"fall": 1, "max_flips": 2, "hold_s": 5.0, "flip_window_s": 30.0}
@@ -127,7 +132,7 @@ def conditions(play, answers, sibling=ALONE):
     return [step.condition for step in play([(answer, sibling) for answer in answers], **FLAPPING_POLICY)]
 
 
-@pytest.mark.parametrize("sibling", [ALONE, Condition.SLOW, Condition.RATE_LIMITED, Condition.FLAPPING])
+@pytest.mark.parametrize("sibling", [ALONE, Condition.SLOW, Condition.RATE_LIMITED])
 @pytest.mark.parametrize("seed", range(scaled(5)))
 def test_flapping_instance_without_a_better_sibling_leaves_only_after_the_hold(play, seed, sibling):
     random, answers, expected = Random(seed), [], []

@@ -10,7 +10,6 @@ import ssl
 import grpc.aio
 import pytest
 
-from kvstore.client.threads.cancellation import race
 from kvstore.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from kvstore.services.readiness.checks.network_probe import tls_reason
 from kvstore.services.readiness.checks.probe import Answer, CheckTarget, InvalidCheck, Probe, public_text
@@ -18,7 +17,6 @@ from kvstore.services.readiness.checks.probes import make_probe
 from kvstore.services.readiness.process import Children
 from tests.support.tcp_server import tcp_server
 from tools.launcher.certificates import Authority
-from tools.launcher.waiting import until
 
 ADDRESS = "127.0.0.1:1"
 OK = b"HTTP/1.1 200 OK\r\n\r\n"
@@ -301,52 +299,19 @@ async def test_server_can_finish_its_response_after_the_check(is_late):
             assert await outcome == "sent"
 
 
-@contextlib.asynccontextmanager
-async def late_server(response):
-    """Runs a server that abandons a request if the client closes its sending side, as Node.js does. Yields its address,
-    and a queue with an event for each request. Setting the event sends the response."""
-    requests = asyncio.Queue()
-
+@pytest.mark.parametrize("check", ["/", "cmd:sleep 0.3", "http://SERVER/ && cmd:sleep 0.3"])
+async def test_longer_timeout_receives_a_late_response(check):
     async def serve(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
-        requests.put_nowait(release := asyncio.Event())
-        await race(reader.read(), release.wait())
-        if not reader.at_eof():
-            writer.write(response)
+        await asyncio.sleep(0.3)
+        writer.write(OK)
 
-    async with tcp_server(serve) as address:
-        yield address, requests
-
-
-async def respond_late(probe, requests):
-    """Responds to the oldest request, and waits until the HTTP probe has closed that connection."""
-    (await requests.get()).set()
-    await until(probe._lingering._awaited.done)
-
-
-@pytest.mark.parametrize(
-    ("response", "counts"),
-    [(OK, True), (b"HTTP/1.1 429 Wait\r\n\r\n", True), (b"HTTP/1.1 503 No\r\n\r\n", False), (b"", False)],
-)
-async def test_late_response_is_a_sign_of_life_for_one_check(response, counts):
-    async with late_server(response) as (address, requests):
-        with contextlib.closing(make_probe("/", address, 0.2, None)) as probe:
-            assert not (await probe.ask()).is_sign_of_life
-            await respond_late(probe, requests)
-            answers = [await probe.ask(), await probe.ask()]
-            assert [(one.is_timeout, one.is_sign_of_life) for one in answers] == [
-                (True, counts),
-                (True, False),
-            ]
-
-
-async def test_late_response_hides_no_hung_check():
-    async with late_server(OK) as (slow, requests), late_server(OK) as (hung, _):
-        with contextlib.closing(make_probe(f"http://{slow}/ && http://{hung}/", ADDRESS, 0.2, None)) as probe:
-            await probe.ask()
-            await respond_late(probe._probes[0], requests)
-            answer = await probe.ask()
-            assert answer.is_timeout and not answer.is_sign_of_life
+    async with tcp_server(serve) as address, Children() as children:
+        with contextlib.closing(
+            make_probe(check.replace("SERVER", address), address, 0.01, children)
+        ) as probe:
+            late, timely = await asyncio.gather(probe.with_timeout(30).ask(), probe.ask())
+    assert late.ok and timely.is_timeout
 
 
 async def test_rate_limit_hides_no_other_failure():

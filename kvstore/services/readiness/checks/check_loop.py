@@ -12,7 +12,8 @@ The lenient judgment counts a slow or rate-limited check as a success. It also d
 instance that is in service counts as ready until it has failed for hold_s, because each flip would reload the proxies.
 
 Staying in service and returning to it need different evidence: a withdrawn instance returns only with a sign of life.
-A hung instance would swallow the requests that a proxy can otherwise hold for a restarting sibling.
+A hung instance would swallow the requests that a proxy can otherwise hold for a restarting sibling. While such an
+instance is needed, one additional check waits for a late response, which tells a slow instance from a hung one.
 """
 
 from __future__ import annotations
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
 
 _NUMBERS = re.compile(r"\d+")
 ANSWER_CHARACTERS_MAX = 200
+LATE_RESPONSE_S = 30.0
+"""The timeout in seconds of the check that waits for a late response."""
 # The arguments are the state, the human-readable result of the last check, and the seconds for which flap damping
 # (health.py) suspends checks.
 OnChange = Callable[[State, str, float], None]
@@ -81,6 +84,7 @@ class CheckLoop:
         self._probed_at = 0.0
         self._last_answer: Answer | None = None
         self._last_remark = ""
+        self._late_check: asyncio.Task[Answer] | None = None
 
     async def run(self) -> None:
         """Runs until canceled."""
@@ -97,6 +101,7 @@ class CheckLoop:
                     await self._serve_unless_replaced(answer)
                 else:
                     self._siblings.close()
+                    self._cancel_late_check()
                 if health.flap_damping_s:
                     await self._damp(answer)
                 if probe.was_refused and health.state is State.STARTING:
@@ -107,6 +112,7 @@ class CheckLoop:
         finally:
             _awaiting_listener.discard(health)
             self._siblings.close()
+            self._cancel_late_check()
 
     @property
     def failure(self) -> Failure | None:
@@ -154,14 +160,19 @@ class CheckLoop:
         if answer.failure is Failure.RATE_LIMITED:
             return Condition.RATE_LIMITED
         # Without a route or an HTTP server, there is no sign of a site that would go down.
-        is_slow_site = answer.is_timeout and (self._is_routed or answer.failure is not Failure.TIMEOUT)
+        is_slow_site = answer.failure is Failure.SLOW_RESPONSE or (answer.is_timeout and self._is_routed)
         return Condition.SLOW if is_slow_site and self._lenient.state is State.READY else None
 
     async def _serve_unless_replaced(self, answer: Answer) -> None:
         if self._reported_state is State.READY:
             self._report_ready(self._impairment)
-        may_serve = self._reported_state is State.READY or answer.is_sign_of_life
-        if not may_serve or await self._siblings.can_replace(self._impairment):
+        is_replaced = await self._siblings.can_replace(self._impairment)
+        if is_replaced or self._reported_state is State.READY or answer.is_sign_of_life:
+            self._cancel_late_check()
+            serves = not is_replaced
+        else:
+            serves = answer.is_timeout and self._has_responded_late()
+        if not serves:
             self._report_unready(answer)
             return
         self._report_ready(self._impairment)
@@ -169,6 +180,23 @@ class CheckLoop:
         remark = f"{answer.reason}; the instance stays in service, because no other instance can replace it"
         if answer.reason and self._is_new(remark):
             log.warning("%s", remark)
+
+    def _has_responded_late(self) -> bool:
+        """Returns whether the check with the long timeout has found a sign of life. Otherwise, keeps one running."""
+        if self._late_check is not None and self._late_check.done():
+            answer, self._late_check = self._late_check.result(), None
+            if answer.is_sign_of_life:
+                return True
+        if self._late_check is None:
+            self._late_check = asyncio.create_task(
+                self._probe.with_timeout(LATE_RESPONSE_S).ask(), name="late check"
+            )
+        return False
+
+    def _cancel_late_check(self) -> None:
+        if self._late_check is not None:
+            self._late_check.cancel()
+            self._late_check = None
 
     async def _damp(self, answer: Answer) -> None:
         """Waits until flap damping ends, or until the instance is needed."""

@@ -25,7 +25,7 @@ _LOCATION = re.compile(rb"^location:[ \t]*([^\r\n]*)", re.IGNORECASE | re.MULTIL
 _REST_BYTES = 4096
 _REST_TIMEOUT_S = 0.05
 _LATE_RESPONSE_S = 30.0
-"""The seconds for which a response is still accepted after its check has timed out."""
+"""The seconds for which a response is still accepted and discarded after its check has timed out."""
 # Status 404 is no rejection: the health page may not exist yet, while another virtual host answers every path.
 _FAILURES = {**dict.fromkeys(range(400, 500), Failure.REJECTED), 404: None, 429: Failure.RATE_LIMITED}
 
@@ -55,20 +55,12 @@ class HttpProbe(NetworkProbe):
         self._fallback_host = fallback_host
         self._fallback_request = _request(parts, fallback_host)
         self._lingering = LingeringConnections()
-        self._has_late_response = False  # since the last result
-
-    async def ask(self) -> Answer:
-        answer = await super().ask()
-        self._has_late_response = False
-        return answer
 
     def close(self) -> None:
         self._lingering.close()
 
     def _timeout_failure(self) -> Failure:
-        if not self._is_connected:
-            return Failure.TIMEOUT
-        return Failure.LATE_RESPONSE if self._has_late_response else Failure.SLOW_RESPONSE
+        return Failure.SLOW_RESPONSE if self._is_connected else Failure.TIMEOUT
 
     async def _ask(self) -> Answer:
         answer = await self._send(self._request)
@@ -87,7 +79,7 @@ class HttpProbe(NetworkProbe):
     async def _send(self, request: bytes) -> Answer:
         reader, writer = await self._connect()
         # An endless response must not occupy a single-threaded server until the next check times out.
-        linger_s, read_late = self._timeout_s / 2, None
+        linger_s = self._timeout_s / 2
         try:
             writer.write(request)
             status = await self._read_status(reader)
@@ -100,16 +92,10 @@ class HttpProbe(NetworkProbe):
         except (OSError, ValueError) as error:
             raise NotReady(f"the connection broke: {error}") from None
         except asyncio.CancelledError:
-            linger_s, read_late = _LATE_RESPONSE_S, self._read_late_status
+            linger_s = _LATE_RESPONSE_S
             raise
         finally:
-            self._lingering.add(reader, writer, linger_s, read_late)
-
-    async def _read_late_status(self, reader: asyncio.StreamReader) -> None:
-        """Records a response to a check that has timed out, unless its status would have withdrawn the instance."""
-        with contextlib.suppress(NotReady, ValueError):
-            status = await self._read_status(reader)
-            self._has_late_response |= status < 400 or _FAILURES.get(status) is Failure.RATE_LIMITED
+            self._lingering.add(reader, writer, linger_s)
 
     async def _read_status(self, reader: asyncio.StreamReader) -> int:
         """Returns the final status code, skipping interim 1xx responses (RFC 9110, section 15.2)."""

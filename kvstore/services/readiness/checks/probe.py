@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -24,7 +25,6 @@ class Failure(Enum):
     UNREACHABLE = auto()  # no route to the address
     TIMEOUT = auto()
     SLOW_RESPONSE = auto()  # a timeout after an HTTP server has accepted the connection
-    LATE_RESPONSE = auto()  # the same, but the server has meanwhile responded to an earlier check
     RATE_LIMITED = auto()  # HTTP status 429
     REJECTED = auto()  # an HTTP status with which servers reject an unknown Host header
 
@@ -40,13 +40,13 @@ class Answer:
 
     @property
     def is_timeout(self) -> bool:
-        return self.failure in (Failure.TIMEOUT, Failure.SLOW_RESPONSE, Failure.LATE_RESPONSE)
+        return self.failure in (Failure.TIMEOUT, Failure.SLOW_RESPONSE)
 
     @property
     def is_sign_of_life(self) -> bool:
-        """Whether the application works, even if it is late or rate-limited. An accepted connection proves nothing,
-        because the kernel also accepts connections for a hung process."""
-        return self.ok or self.failure in (Failure.LATE_RESPONSE, Failure.RATE_LIMITED)
+        """Whether the application works, even if it is rate-limited. An accepted connection proves nothing, because
+        the kernel also accepts connections for a hung process."""
+        return self.ok or self.failure is Failure.RATE_LIMITED
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +115,12 @@ class Probe:
 
     def close(self) -> None:
         """Releases the probe's resources."""
+
+    def with_timeout(self, timeout_s: float) -> Probe:
+        """Returns a probe for concurrent checks with another timeout. It shares this probe's resources."""
+        probe = copy.copy(self)
+        probe._timeout_s = timeout_s
+        return probe
 
     async def ask(self) -> Answer:
         try:

@@ -47,12 +47,7 @@ KINDS = (
     *("file:PATH", "cmd:COMMAND", "notify", "none"),
 )
 _OUTPUT_BYTES = 2048
-_LENIENCY: dict[Failure | None, int] = {
-    Failure.TIMEOUT: 1,
-    Failure.SLOW_RESPONSE: 2,
-    Failure.LATE_RESPONSE: 3,
-    Failure.RATE_LIMITED: 4,
-}
+_LENIENCY: dict[Failure | None, int] = {Failure.TIMEOUT: 1, Failure.SLOW_RESPONSE: 2, Failure.RATE_LIMITED: 3}
 
 
 class NoProbe(Probe):
@@ -68,6 +63,9 @@ class AllProbe(Probe):
     def __init__(self, probes: Sequence[Probe], timeout_s: float) -> None:
         super().__init__(timeout_s)
         self._probes = probes
+
+    def with_timeout(self, timeout_s: float) -> Probe:
+        return AllProbe([probe.with_timeout(timeout_s) for probe in self._probes], timeout_s)
 
     async def ask(self) -> Answer:
         answers = await asyncio.gather(*(probe.ask() for probe in self._probes))

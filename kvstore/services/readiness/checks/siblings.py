@@ -75,12 +75,14 @@ class Siblings:
         """Returns whether the instance may leave its requests to others. If the instance is in service, the caller
         must have published `condition`."""
         await self._watch()
-        if self._found is None and not self._has_replacement(condition):
+        # A flapping instance that fails also yields to other flapping ones, which probably pass their checks.
+        outranked = min(condition, Condition.RATE_LIMITED)
+        if self._found is None and not self._has_replacement(outranked):
             return False
         is_published = await self._until(lambda: self._is_published(condition), RECHECK_S)
         if is_published:  # A sibling that is read earlier may still yield to this instance.
-            await self._search(condition)
-        return is_published and self._has_replacement(condition)
+            await self._search(outranked)
+        return is_published and self._has_replacement(outranked)
 
     async def until_needed(self) -> None:
         """Waits until no healthy instances can take the requests of the withdrawn instance."""
@@ -119,6 +121,20 @@ class Siblings:
                     await self._next_candidate(condition)
                     await self._read_candidate()  # Its drain key may be on a later page.
 
+    async def _begins_search(self) -> bool:
+        """Returns whether to search the service instead of watching it. The sample comes from both ends, because the
+        instances of a hung host are neighbors. If it is healthy but has no replacement, a watch is rare and cheap."""
+        instance, sample, root = self._instance(), InstanceTable(), prefix(self._instance().service)
+        for order in ("ascend", "descend"):
+            result = await self._client.get(root, prefix=True, limit=2, sort_order=order)
+            sample.apply(Item(kv.key, kv.value) for kv in result.kvs)
+        healthy = [
+            (key, one) for key, one in sample if one.is_ready and condition_of(one) is Condition.HEALTHY
+        ]
+        better = [key for key, one in healthy if has_replacement(instance, Condition.FLAPPING, [(key, one)])]
+        self._cursor = better[-1] if better else self._cursor
+        return result.count > WATCHED_KEYS_MAX and (bool(better) or len(healthy) < 2)
+
     async def _next_candidate(self, condition: Condition) -> None:
         instance, page, root = self._instance(), InstanceTable(), prefix(self._instance().service)
         kvs = (await self._client.get(self._cursor + b"\0", range_end=prefix_end(root), limit=PAGE_KEYS)).kvs
@@ -151,9 +167,9 @@ class Siblings:
     async def _follow(self) -> None:
         while True:
             try:
-                root, self._found = prefix(self._instance().service), None
-                if (await self._client.get(root, prefix=True, count_only=True)).count > WATCHED_KEYS_MAX:
-                    root, self._found = self._instance().key, InstanceTable()  # for _is_published()
+                self._found = InstanceTable() if await self._begins_search() else None
+                instance = self._instance()  # A search needs only the own key, for _is_published().
+                root = prefix(instance.service) if self._found is None else instance.key
                 async with self._client.view(root) as self._view:
                     await follow_view(self._view, self._on_change)
             except PermissionDenied:

@@ -65,7 +65,8 @@ async def test_exactly_the_usable_better_instances_are_found_wherever_they_are(e
 
 async def test_brief_faults_continue_the_search(env, client):
     own, *others = slow_instances(env)
-    await put(client, own, *others[:-1], replace(others[-1], answer=""))
+    await put(client, own, *others)
+    await put(client, replace(others[-5], answer=""))
     siblings = Siblings(client, lambda: own)
 
     async def ask_once():
@@ -73,6 +74,25 @@ async def test_brief_faults_continue_the_search(env, client):
             return await siblings.can_replace(Condition.SLOW)
 
     await until(ask_once)
+
+
+@pytest.mark.parametrize("hung", [range(30), range(10, 50), range(30, 60)], ids=str)
+async def test_instances_of_a_hung_host_find_a_replacement_at_the_first_question(env, client, hung):
+    instances = slow_instances(env)
+    await put(
+        client, *(one if index in hung else replace(one, answer="") for index, one in enumerate(instances))
+    )
+    with contextlib.closing(Siblings(client, lambda: instances[hung[1]])) as siblings:
+        assert await siblings.can_replace(Condition.SLOW)
+
+
+async def test_sibling_on_a_rare_route_is_found_at_the_first_question(env, client):
+    instances = [replace(one, answer="") for one in slow_instances(env)]
+    own = replace(instances[20], routes=("b.example",), answer=SLOW)
+    await put(client, *instances)
+    await put(client, own, replace(instances[19], routes=own.routes))
+    with contextlib.closing(Siblings(client, lambda: own)) as siblings:
+        assert await siblings.can_replace(Condition.SLOW)
 
 
 async def test_instance_yields_only_after_its_condition_is_stored(env, client):

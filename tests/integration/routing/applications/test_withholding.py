@@ -35,9 +35,8 @@ class Service:
         async def respond(reader, writer):
             await reader.readuntil(b"\r\n\r\n")
             self._check_counts[name] += 1
-            if self.statuses[name] == HUNG:
-                await reader.read()
-            elif self.statuses[name] == LATE:
+            await until(lambda: self.statuses[name] != HUNG, timeout_s=120)
+            if self.statuses[name] == LATE:
                 await asyncio.sleep(0.6)
                 writer.write(b"HTTP/1.1 200 Late\r\n\r\n")
             else:
@@ -123,27 +122,29 @@ async def test_flap_damping_ends_when_the_sibling_fails(env, service):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("names", ["a", "ab"])
-async def test_flapping_instances_stay_without_writes_until_a_healthy_one_replaces_them(env, service, names):
-    async def flip(names):
+async def test_only_the_last_flapping_instance_stays_while_it_fails(env, service):
+    async def flip(name):
         for status in [503, 200] * 3:
-            for name in names:
-                service.statuses[name] = status
-                await service.until_checked(name, 3)
+            service.statuses[name] = status
+            await service.until_checked(name, 3)
 
-    for name in names:
-        await service.add(name, max_flips=1, hold_s=200, check_timeout_s=20)
-        await service.until_checked(name, 2)
-        await flip(name)
-    await service.until_ready(**dict.fromkeys(names, Condition.FLAPPING))
+    policy = {"max_flips": 1, "hold_s": 200, "check_timeout_s": 20}
+    await service.add("a", **policy)
+    await service.until_checked("a", 2)
+    await flip("a")
+    await service.until_ready(a=Condition.FLAPPING)
     async with Client(env.endpoint) as client:
         before = await client.get(prefix(env.service), prefix=True)
-        await flip(names)
+        await flip("a")
         assert (await client.get(prefix(env.service), prefix=True)).kvs == before.kvs
-    await service.add("healthy")
-    await until_stored(env, "healthy", *names)
-    service.statuses.update(dict.fromkeys(names, 503))
-    await service.until_ready(healthy=Condition.HEALTHY)
+    await service.add("b", **policy)
+    await service.until_checked("b", 2)
+    await flip("b")
+    for failing, passing in ["ab", "ba"] * 2:
+        await service.until_ready(a=Condition.FLAPPING, b=Condition.FLAPPING)
+        service.statuses[failing] = 503
+        await service.until_ready(**{passing: Condition.FLAPPING})
+        service.statuses[failing] = 200
 
 
 @pytest.mark.slow
