@@ -60,8 +60,7 @@ class Child:
     def reaped(self, wait_status: int) -> None:
         code = os.waitstatus_to_exitcode(wait_status)
         self._popen.returncode = code
-        if code >= 0:
-            self.group.leader_exited()
+        self.group.leader_exited(code)
         if not self.exited.done():
             self.exited.set_result(code if code >= 0 else 128 - code)
 

@@ -83,7 +83,11 @@ class ProcessGroup:
         self._is_gone = False  # Once the group has been empty, its ID may be reused.
         self._servers: dict[int, set[int]] = {}  # the inodes of the listening sockets, by process
         self._maybe_signaled: set[int] = set()
-        self._handler_targets: set[int] = set()  # to which the command's signal handler may forward a signal
+        self._maybe_signaled_workers: set[int] = set()  # on weaker evidence, which does not delay a server
+        self._leader_targets: set[int] = (
+            set()
+        )  # the processes to which the command may forward its stop signal
+        self._is_leader_shell = False
 
     def signal(self, number: int) -> bool:
         """Sends a signal to all processes in the group. Returns whether any has received it."""
@@ -109,14 +113,17 @@ class ProcessGroup:
 
     def stop_leader(self, number: int) -> None:
         """Sends a stop signal to the command, which must not have been reaped."""
-        targets = self._forwarding_targets(self._id, number, self._members())
-        (self._maybe_signaled if _is_shell(self._id) else self._handler_targets).update(targets)
+        self._leader_targets |= self._forwarding_targets(self._id, number, self._members())
+        self._is_leader_shell = _is_shell(self._id)
         os.kill(self._id, number)
 
-    def leader_exited(self) -> None:
-        """Records that the command has exited without being killed, so it had a signal handler of its own. The runtimes
-        of Go and Node.js catch SIGTERM in every program, but only to raise it again."""
-        self._maybe_signaled |= self._handler_targets
+    def leader_exited(self, code: int) -> None:
+        """Records how the command has exited; `code` is negative for a signal. Go, Node.js, Java and sometimes Bash
+        catch SIGTERM without a handler of the program, and then raise it again or exit with status 128 + N."""
+        if 0 <= code and (self._is_leader_shell or code != 128 + signal.SIGTERM):
+            self._maybe_signaled |= self._leader_targets
+        elif self._is_leader_shell:  # It may have run a trap on EXIT.
+            self._maybe_signaled_workers |= self._leader_targets
 
     def _forwarding_targets(self, launcher: int, number: int, members: dict[int, _Member]) -> set[int]:
         """Returns the processes to which `launcher` may forward a signal, and which would survive it."""
@@ -144,13 +151,13 @@ class ProcessGroup:
             elif time.monotonic() < filters_due_at:
                 orphans = {pid for pid in orphans if not _is_filter(pid)}
             if time.monotonic() < patient_until:
-                orphans -= self._maybe_signaled
+                orphans -= self._maybe_signaled | (set() if servers else self._maybe_signaled_workers)
             seen |= orphans
             await asyncio.sleep(POLL_S)
             for pid in orphans:
                 number = stop_signal if stop_signal and members[pid].catches(stop_signal) else signal.SIGTERM
                 if _is_shell(pid):
-                    self._maybe_signaled |= self._forwarding_targets(pid, number, members)
+                    self._maybe_signaled_workers |= self._forwarding_targets(pid, number, members)
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     if pid < 0 or (os.getpgid(pid) == self._id and not self._is_stopping(pid)):
                         os.kill(pid, number)

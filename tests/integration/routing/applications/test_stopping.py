@@ -55,12 +55,14 @@ for _ in range(12000):
 time.sleep(1)
 os.write(1, b"job finished\\n")
 """
-# A launcher with a handler for SIGTERM. It forwards the signal, or raises it again like the runtimes of Go and Node.js.
+# A launcher with a handler for SIGTERM. It forwards the signal, raises it again like Go, or exits like Java.
 LAUNCHER = """
 import signal, subprocess, sys
 def stop(number, _):
     if sys.argv[1] == "forward":
         sys.exit(child.terminate())
+    if sys.argv[1] == "exit":
+        sys.exit(128 + number)
     signal.signal(number, signal.SIG_DFL)
     signal.raise_signal(number)
 signal.signal(signal.SIGTERM, stop)
@@ -114,6 +116,7 @@ def is_running(pid):
         ("sh -c 'SERVER; true'; true", [], "SIGTERM"),
         ("SERVER | while read line; do sleep 0.5; echo $line; done", [], "SIGTERM"),
         ("trap 'kill $!' TERM; SERVER & wait", [], "SIGTERM"),
+        ("exec bash -c 'trap : EXIT; SERVER; true'", ["--stop-timeout=1h"], "SIGTERM"),
         ("(trap '' USR1; exec sleep 60) & SERVER; true", ["--stop-signal=USR1"], "SIGUSR1"),
     ],
 )
@@ -141,6 +144,7 @@ async def test_only_the_master_is_signaled_and_only_once(programs, command, scri
         ("exec bash -c 'WORKER; true'", []),
         ("WORKER & exec SERVER", []),
         ("exec LAUNCHER raise WORKER", []),
+        ("exec LAUNCHER exit WORKER", []),
         ("exec LAUNCHER forward sh -c 'WORKER; true'", []),  # like `npm start`
         ("trap 'kill $!' TERM; WORKER & wait", ["--stop-signal=USR1"]),
     ],
