@@ -148,10 +148,19 @@ class _Restarts:
 
 
 class _RestartingAnnouncer(Announcer):
-    """Restarts the command whenever it exits. From an exit until the instance is ready again, the instance stays
-    registered as failed. If it were withdrawn, a crash would look like a deliberate removal."""
+    """Restarts the command whenever it exits. The instance stays registered as failed meanwhile, because a withdrawal
+    would look like a deliberate removal.
 
-    _last_exit = ""  # how the command last exited, unless the instance has been ready since
+    After the restart of a command that was ready, the instance is `starting`, for which proxies hold requests. A
+    command that has exited before it was ready is probably in a crash loop, so its instance stays failed."""
+
+    _startup_failure = ""  # how the last run has ended if it was never ready, until a run is ready
+
+    def update(self, plan: Plan) -> bool:
+        is_updated = super().update(plan)
+        if is_updated and self._shutdown.reason.done() and self._published_instance is not None:
+            self._publish_now(self._state, self._answer)
+        return is_updated
 
     async def run_until_removed(self, restarts: _Restarts) -> None:
         shutdown = self._shutdown
@@ -161,9 +170,7 @@ class _RestartingAnnouncer(Announcer):
         with contextlib.ExitStack() as probes:
             async with self._registered() as registration:
                 shutdown.on_reason = lambda: (
-                    registration.withdraw_now()
-                    if restarts.is_removed.is_set()
-                    else self._show_exit(registration)
+                    registration.withdraw_now() if restarts.is_removed.is_set() else self._show_exit()
                 )
                 while True:
                     child = self._start(probes.enter_context(contextlib.closing(self._new_probe())))
@@ -192,25 +199,34 @@ class _RestartingAnnouncer(Announcer):
             self._shutdown.end(f"the command cannot be run: {error.reason}")
             return None
         probe.started(child)
+        if self._published_instance is not None and not self._startup_failure:
+            self._publish_now(State.STARTING)
         self._start_checking(probe, time.monotonic())
         return child
 
-    def _show_exit(self, registration: Registration) -> None:
+    def _show_exit(self) -> None:
         self._stop_checking()
-        self._state, self._last_exit = State.FAILED, self._shutdown.reason.result()
-        self._answer = self._last_exit
+        self._state, self._answer = State.FAILED, self._shutdown.reason.result()
+        self._startup_failure = "" if self._has_been_ready else self._answer
+        self._publish_now(State.FAILED, self._answer)
+
+    def _publish_now(self, state: State, answer: str = "") -> None:
+        """Registers an unready state without the usual delay."""
+        if self._registration is None:
+            return
         if self._plan.show_unready:
-            self._publish(State.FAILED, self._last_exit)
-            registration.flush()
+            self._publish(state, answer)
+            self._registration.flush()
         else:
             self._published_instance = None
-            registration.want(None)
+            self._registration.want(None)
 
     def _publish(self, state: State, answer: str = "", flap_damping_s: float = 0.0) -> None:
         if state is State.READY:
-            self._last_exit = ""
-        elif state is State.STARTING and self._last_exit:
-            state, answer = State.FAILED, f"{self._last_exit}; restarted: {self._answer or 'not checked yet'}"
+            self._startup_failure = ""
+        elif state is State.STARTING and self._startup_failure:
+            state = State.FAILED
+            answer = f"{self._startup_failure}; restarted: {self._answer or 'not checked yet'}"
         super()._publish(state, answer, flap_damping_s)
 
 

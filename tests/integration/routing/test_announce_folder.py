@@ -111,6 +111,22 @@ async def test_a_command_that_cannot_be_run_is_registered_until_its_file_is_remo
     assert records == [("failed", f"the command cannot be run: {reason}"), None]
 
 
+async def test_a_command_that_was_ready_is_starting_after_its_restart(env, tmp_path):
+    (tmp_path / "a.yaml").write_text(
+        f"service: {env.service}\nid: a\naddress: :1\ncheck: file:{tmp_path}/ready\ndirectory: {tmp_path}\n"
+        "command: sh -c 'until rm crash; do sleep 0.1; done 2>/dev/null; rm ready; exit 3'"
+    )
+    (tmp_path / "ready").touch()
+    await env.kvctl("agent", "announce", "folder", str(tmp_path), "--fall=1000")
+    await until_stored(env, "a")
+    records = []
+    async with Client(env.endpoint) as client, client.watch(prefix(env.service) + b"a") as watch:
+        (tmp_path / "crash").touch()
+        while len(records) < 2:
+            await next_record(watch, records)
+    assert records == [("failed", "the command exited with status 3"), ("starting", "")]
+
+
 async def test_a_crashed_command_is_withdrawn_without_show_unready(env, tmp_path):
     (tmp_path / "a.yaml").write_text(
         f"service: {env.service}\nid: a\naddress: :1\ncheck: none\nshow-unready: false\ncommand: sleep 2"
