@@ -6,8 +6,9 @@ context, so the units follow new endpoints and certificates without a restart.
 
 from __future__ import annotations
 
-import contextlib
+import functools
 import grp
+import logging
 import os
 import shutil
 from pathlib import Path
@@ -23,6 +24,8 @@ UNIT_USERS = {"router": "unit-router", "backup": "unit-backup"}
 """The users of an unmanaged cluster that exist only for the units, by role preset. Their names differ from the presets'
 because an operator may have given users of those names more rights."""
 _CONTEXT = "current-context: up\ncontexts:\n  up:\n    endpoints: '{endpoints}'\n    certs-dir: {mirror}\n"
+
+log = logging.getLogger(__name__)
 
 
 def unit_directory() -> Path | None:
@@ -42,7 +45,7 @@ def mark_external(is_external: bool) -> None:
 
 def publish(directory: Path) -> None:
     """Makes the mirrors equal to the identities in a host's directory. It does nothing outside kvstore-up.service, and
-    skips a user whose group does not exist. Raises OSError."""
+    skips a user whose group does not exist or cannot be given the mirror. Raises OSError."""
     if not (runtime_directory := unit_directory()):
         return
     is_managed = isinstance(identify(directory), Managed)
@@ -58,8 +61,19 @@ def publish(directory: Path) -> None:
         # The units of an unmanaged host may name a context of their own, which this variable would override. Without
         # the variable, kvctl selects the mirror only if nothing else is configured.
         contents["client.env"] = f"KVCTL_CONFIG={mirror}/kvctl.yaml\n".encode() if is_managed else b""
-        with contextlib.suppress(KeyError):
+        try:
             _update(mirror, contents, grp.getgrnam(f"kvstore-{user}").gr_gid)
+        except KeyError:
+            pass
+        except PermissionError:  # A hardened unit must keep running, and may not need the other units.
+            _warn_of_missing_capability()
+
+
+@functools.cache
+def _warn_of_missing_capability() -> None:
+    log.warning(
+        "cannot provide the identities of the other units: kvstore-up.service needs CAP_CHOWN for that"
+    )
 
 
 def _unmanaged_identity(directory: Path, user: str) -> Path | None:

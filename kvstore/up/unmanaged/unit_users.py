@@ -85,8 +85,9 @@ async def _add_user(client: Client, user: str, preset: str) -> None:
         return
     if role not in await client.roles():
         await client.role_add(role)
-    for grant in PRESETS[preset]:
-        await client.role_grant_permission(role, grant.kind, grant.key, prefix=grant.is_prefix)
+    if not await client.role_get(role):  # An operator may have narrowed an existing role.
+        for grant in PRESETS[preset]:
+            await client.role_grant_permission(role, grant.kind, grant.key, prefix=grant.is_prefix)
     await client.user_grant_role(user, role)
 
 

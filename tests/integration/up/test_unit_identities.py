@@ -8,6 +8,7 @@ import contextlib
 import os
 import shutil
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -113,6 +114,15 @@ def test_nothing_is_shared_before_the_setup_and_no_backup_without_a_member(host,
     assert os.listdir(mirrors) == []
 
 
+def test_a_host_that_may_not_change_groups_shares_nothing_and_keeps_running(
+    host, mirrors, monkeypatch, caplog
+):
+    monkeypatch.setattr(os, "chown", Mock(side_effect=PermissionError))
+    publish(host.directory)
+    assert list(mirrors.glob("*/*")) == []
+    assert caplog.text.count("needs CAP_CHOWN") == 1
+
+
 @pytest.mark.slow
 async def test_an_existing_host_adds_what_is_missing_and_nothing_else(tmp_path):
     with contextlib.ExitStack() as stack:
@@ -132,9 +142,17 @@ async def test_an_existing_host_adds_what_is_missing_and_nothing_else(tmp_path):
             process = start_as_unit(host)
             assert (await root.auth_status()).revision == revision
             await root.user_delete("unit-backup")  # as after the restore of an older backup
+            await root.role_grant_permission("kvstore:router", "read", "only")
+            for permission in await root.role_get("kvstore:router"):
+                if permission.key != b"only":
+                    await root.role_revoke_permission("kvstore:router", permission.key, prefix=True)
+            await root.role_grant_permission("kvstore:router", "read", SERVICES, prefix=True)
+            narrowed = await root.role_get("kvstore:router")
+            await root.user_delete("unit-router")
             process.stop()
             start_as_unit(host)
             assert await root.user_get("unit-backup") == ["kvstore:backup"]
+            assert await root.role_get("kvstore:router") == narrowed
 
         host.start("certs", "revoke", "unit-router", **host.variables).wait_output("Revoked all", 60)
         await until((clients / "unit-router").exists, "a new certificate", 60)
