@@ -47,13 +47,13 @@ def for_unknown_flag(command: str, error: click.NoSuchOption, words: Sequence[st
             return f"put -- before {shlex.quote(program[0])}, so that kvctl does not read the command's flags"
         if flag == "--port":
             return f"did you mean --address :{_number_after(flag, words) or 8080}?"
+    if flag == "--ttl" and command == "put":
+        ttl = _number_after(flag, words) or 60
+        return f"create a lease with `kvctl lease grant {ttl}`, and pass its ID with --lease"
     # If no flag is similar, the message is the same as etcdctl's, which scripts may compare.
-    if error.possibilities or is_terminal(sys.stderr):
-        if flag == "--recursive" and command in ("get", "del", "watch"):
-            return "did you mean --prefix?"
-        if flag == "--ttl" and command == "put":
-            ttl = _number_after(flag, words) or 60
-            return f"create a lease with `kvctl lease grant {ttl}`, and pass its ID with --lease"
+    may_differ = error.possibilities or is_terminal(sys.stderr)
+    if may_differ and flag == "--recursive" and command in ("get", "del", "watch"):
+        return "did you mean --prefix?"
     if flag[1:].isdigit():
         return "put -- before an argument that begins with -"
     return f"did you mean {error.possibilities[0]}?" if error.possibilities else ""

@@ -102,13 +102,6 @@ def test_a_hint_works_as_typed(shell, mistake, corrected, expected):
         ("echo | kvctl txn", "", 3, "Error: EOF\n", "empty line"),
         ("kvctl watch", "", 128, "Error: bad number of arguments\n", "Hint"),
         ("kvctl get a -w yaml", "", 4, "Error: unsupported output format\n", "Hint"),
-        (
-            "kvctl put a 1 --ttl 1",
-            "",
-            1,
-            "Error: unknown flag: --ttl\nRun 'kvctl put --help' for usage.\n",
-            "lease",
-        ),
         ("kvstore put", "", 2, "'put' is not a valid flag\nkvstore --help lists the flags.\n", "Hint"),
     ],
 )
