@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 from dataclasses import replace
 
@@ -44,6 +45,8 @@ def _with_context(settings: Settings, name: str) -> Settings:
         raise ValueError(f'no password for user "{user}": pass password=, or store it in the context')
     endpoints = selected.get("endpoints") or settings.endpoints
     if source := context_source(location(os.environ), name, given):
+        # The file is reread in the background, where an import would break a process that is forked meanwhile.
+        importlib.import_module("kvstore.shared.yaml_loader")
         endpoints = followed([selected["endpoints"]], source)
     return replace(
         settings,

@@ -9,6 +9,9 @@ thread.
 A signal handler or a gevent timeout can raise an exception in the calling thread at any time. The coroutine is then
 canceled. If it had already finished, its result is undone, for example by releasing a lock, so that the caller does not
 hold a resource without knowing it.
+
+The loop and its lookup threads import nothing after a call has returned. The application may fork at that point, and
+its child could never finish an import that another thread had begun.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+import importlib
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Generic, TypeVar
@@ -29,6 +33,13 @@ T = TypeVar("T")
 Undo = Callable[[T], Awaitable[object]]
 
 END_TIMEOUT_S = 1.0
+_NEEDED_LATER = (
+    "encodings.idna",  # for host names
+    "kvstore.transport.tls.der",
+    "kvstore.transport.tls.reloaded",
+    "kvstore.transport.tls.verification",
+)
+"""The modules that a connection imports on first use. Even a client without TLS may later get an https endpoint."""
 
 _lock = threading.Lock()
 _loop: asyncio.AbstractEventLoop | None = None
@@ -44,6 +55,9 @@ def loop() -> asyncio.AbstractEventLoop:
         raise ClientClosed("the client is closed because the process is exiting")
     if _loop is not None:
         return _loop
+    for name in _NEEDED_LATER:
+        with contextlib.suppress(ImportError):  # A Python without ctypes can still connect without TLS.
+            importlib.import_module(name)
     with _lock:
         if _loop is None:
             new_loop: asyncio.AbstractEventLoop
