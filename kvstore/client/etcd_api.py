@@ -29,6 +29,7 @@ from kvstore.client.results import (
     TxnResult,
 )
 from kvstore.client.rpc import methods
+from kvstore.client.rpc._hints import reject_unitless, takes_seconds
 from kvstore.client.rpc.caller import Caller
 from kvstore.client.rpc.callers import Callers
 from kvstore.client.rpc.resolve import resolve
@@ -46,6 +47,7 @@ def _build_settings(build: Callable[..., Settings], /, *arguments: object, **nam
     for name in ("host", "port"):
         if name in named:
             raise TypeError(f"Client() got an unexpected keyword argument {name!r}: {advice}")
+    reject_unitless("Client", named, ("timeout_s",))
     return build(*arguments, **named)
 
 
@@ -131,6 +133,7 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         call = self.caller.read if is_read_only(request) else self.caller.write
         return results.txn_result(await call(methods.TXN, request))
 
+    @takes_seconds
     async def compact(self, revision: int, physical: bool = False, *, timeout_s: float | None = None) -> int:
         """Discards the history before `revision`, and returns the store's current revision. `physical=True` waits until
         the compaction has finished. With a long history, that takes longer than the client's default timeout, which
@@ -175,6 +178,7 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         )
         return Watch(self.caller, WatchState(request))
 
+    @takes_seconds
     async def lease_grant(self, ttl_s: float, lease_id: int = 0) -> Lease:
         """Creates a lease that is not renewed automatically. For automatic renewal, use `lease()`. If `lease_id` is 0,
         the server chooses the ID."""
@@ -198,6 +202,7 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         response = await leases.keep_alive_once(self.caller, lease_id)
         return Lease(response.ID, response.TTL)
 
+    @takes_seconds
     def lease(self, ttl_s: float, lease_id: int = 0) -> LeaseSession:
         """Returns a lease that lasts for the duration of a block. The lease is renewed three times per `ttl_s`. When
         the block exits, or the process exits normally, the lease is revoked, which deletes its keys.
@@ -231,6 +236,7 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         """Promotes a learner to a voting member. The learner must have caught up with the leader."""
         await self._write(methods.MEMBER_PROMOTE, ID=member_id)
 
+    @takes_seconds
     async def prefer_leader(self, timeout_s: float = 0.25) -> None:
         """Switches to the leader, if it is one of the client's endpoints and responds within `timeout_s`. Writes to the
         leader are faster because they need not be forwarded. The client does not follow later leader changes."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from kvstore.client import snapshot
 from kvstore.client.endpoints import Endpoint, parse_endpoints
+from kvstore.client.rpc._hints import takes_seconds
 from kvstore.client.rpc.caller import CallerMethods
 from kvstore.client.rpc.methods import ALARM, DEFRAGMENT
 from kvstore.pb import etcdserverpb_pb2 as pb
@@ -36,6 +37,7 @@ class MaintenanceMethods(CallerMethods):
         )
         await self.caller.write(ALARM, request)
 
+    @takes_seconds
     async def defragment(self, endpoint: str | None = None, *, timeout_s: float = 60.0) -> None:
         """Returns the free space in one member's database to the file system. `endpoint` selects the member, and
         defaults to the endpoint in use. An etcd member does not respond to requests while it is being defragmented."""

@@ -98,6 +98,7 @@ class Watch(BlockingContext[aio.Watch], of=aio.Watch):
         except StopAsyncIteration:
             raise StopIteration from None
 
+    @_hints.takes_seconds
     def next(self, timeout_s: float | None = None) -> WatchBatch:
         return run(self._of.next(timeout_s), self._of._put_back)
 
@@ -118,8 +119,9 @@ class Leased(BlockingContext[aio.Leased], of=aio.Leased):
         finally:  # A signal handler may raise an exception after any call.
             run(self._of._exit(block, raised[1]))
 
+    @_hints.takes_seconds
     def acquire(self, timeout_s: float | EllipsisType | None = ...) -> int:
-        site = self._of._begin_call(sys._getframe().f_back)
+        site = self._of._begin_call(sys._getframe(1).f_back)  # skips the decorator's frame
         return run(self._of._acquire(timeout_s, Attempt(site)), lambda token: self._of._release(token, site))
 
     def release(self, token: int | None = None) -> None:
@@ -185,6 +187,7 @@ class Queue(Blocking[aio.Queue], of=aio.Queue):
     put = awaited(aio.Queue.put)
     size = awaited(aio.Queue.size)
 
+    @_hints.takes_seconds
     def get(self, timeout_s: float | None = None) -> bytes:
         return run(self._of._take(timeout_s), self._of._put_back).value
 
@@ -323,6 +326,7 @@ class Client(BlockingContext[aio.Client], of=aio.Client):
             raise
         return update.value
 
+    @_hints.takes_seconds
     def run_as_leader(
         self, name: Key, function: Callable[[Leadership], T], *, value: str | bytes = b"", ttl_s: float = 10
     ) -> T:
@@ -337,6 +341,7 @@ class Client(BlockingContext[aio.Client], of=aio.Client):
             except aio.ClientError as error:
                 run(asyncio.sleep(campaigns.pause_s(error)))
 
+    @_hints.takes_seconds
     def exclusive(
         self, name: Key, *, ttl_s: float = 10, timeout_s: float | None = 0
     ) -> Callable[[Callable[Given, T]], Callable[Given, T | None]]:
@@ -360,6 +365,7 @@ class Client(BlockingContext[aio.Client], of=aio.Client):
 
         return decorate
 
+    @_hints.takes_seconds
     def leader_job(
         self,
         name: Key,
@@ -371,6 +377,7 @@ class Client(BlockingContext[aio.Client], of=aio.Client):
         singleton.require_plain_function(function)
         return Job(self._of.leader_job(name, cast(Any, function), value=value, ttl_s=ttl_s))
 
+    @_hints.takes_seconds
     def periodic_job(
         self,
         name: Key,

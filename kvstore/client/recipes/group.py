@@ -11,7 +11,7 @@ from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import ClientClosed, ClientError
 from kvstore.client.recipes.view import View
 from kvstore.client.results import KeyValue
-from kvstore.client.rpc._hints import WarnsIfUnused
+from kvstore.client.rpc._hints import WarnsIfUnused, takes_seconds
 from kvstore.client.rpc.repeat import until_known
 from kvstore.client.threads.cancellation import finish, spawn, stop
 from kvstore.client.threads.resource import Resource
@@ -28,6 +28,7 @@ class Group:
         self._client = client
         self._prefix = to_bytes(name) + b"/"
 
+    @takes_seconds
     def join(self, member: str, value: str | bytes = b"", *, ttl_s: float = 10) -> GroupMember:
         """Returns a `GroupMember`. This process is a member for the duration of its `async with` block."""
         return GroupMember(self._client, self._prefix + to_bytes(member), to_bytes(value), ttl_s)

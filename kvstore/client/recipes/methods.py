@@ -16,6 +16,7 @@ from kvstore.client.recipes.lock import Lock, ReadLock, Semaphore, WriteLock
 from kvstore.client.recipes.queue import PriorityQueue, Queue
 from kvstore.client.recipes.view import View
 from kvstore.client.requests import Key
+from kvstore.client.rpc._hints import takes_seconds
 from kvstore.client.threads import _shutdown
 from kvstore.client.threads.cancellation import Resumable
 from kvstore.client.threads.owners import stack_of
@@ -46,6 +47,7 @@ class RecipeMethods(ValueClient):
         finally:
             await super().close()
 
+    @takes_seconds
     def lock(self, name: Key, *, ttl_s: float = 10, timeout_s: float | None = None) -> Lock:
         """Returns a distributed lock that has one holder at a time.
 
@@ -56,6 +58,7 @@ class RecipeMethods(ValueClient):
         lost."""
         return Lock(self, name, ttl_s=ttl_s, timeout_s=timeout_s)
 
+    @takes_seconds
     def read_lock(self, name: Key, *, ttl_s: float = 10, timeout_s: float | None = None) -> ReadLock:
         """Returns a shared lock, which many clients can hold at a time. It excludes holders of the `write_lock()` with
         the same name.
@@ -66,6 +69,7 @@ class RecipeMethods(ValueClient):
         A reader waits for writers that requested the lock earlier."""
         return ReadLock(self, name, ttl_s=ttl_s, timeout_s=timeout_s)
 
+    @takes_seconds
     def write_lock(self, name: Key, *, ttl_s: float = 10, timeout_s: float | None = None) -> WriteLock:
         """Returns an exclusive lock that also excludes holders of the `read_lock()` with the same name.
 
@@ -75,6 +79,7 @@ class RecipeMethods(ValueClient):
         A writer waits for readers and writers that requested the lock earlier."""
         return WriteLock(self, name, ttl_s=ttl_s, timeout_s=timeout_s)
 
+    @takes_seconds
     def semaphore(
         self, name: Key, limit: int, *, ttl_s: float = 10, timeout_s: float | None = None
     ) -> Semaphore:
@@ -86,6 +91,7 @@ class RecipeMethods(ValueClient):
         All clients must use the same limit."""
         return Semaphore(self, name, limit, ttl_s=ttl_s, timeout_s=timeout_s)
 
+    @takes_seconds
     def leadership(
         self, name: Key, value: str | bytes = b"", *, ttl_s: float = 10, timeout_s: float | None = None
     ) -> Leadership:
@@ -98,6 +104,7 @@ class RecipeMethods(ValueClient):
         A leader that cannot reach the store for `ttl_s` seconds loses its leadership, as described under Leased."""
         return Leadership(self, name, value, ttl_s=ttl_s, timeout_s=timeout_s)
 
+    @takes_seconds
     async def run_as_leader(
         self,
         name: Key,
@@ -123,6 +130,7 @@ class RecipeMethods(ValueClient):
         must wait with `leadership.sleep()` or check `leadership.is_held`."""
         return await singleton.run_as_leader(self.leadership(name, value, ttl_s=ttl_s), function)
 
+    @takes_seconds
     def leader_job(
         self,
         name: Key,
@@ -144,6 +152,7 @@ class RecipeMethods(ValueClient):
         that grows from 0.1 to 5 seconds. Errors of the function and of the store are logged, and never end the job."""
         return Job(lambda: self.leadership(name, value, ttl_s=ttl_s), function)
 
+    @takes_seconds
     def periodic_job(
         self,
         name: Key,
@@ -174,6 +183,7 @@ class RecipeMethods(ValueClient):
           that time has come or the key is deleted."""
         return Job(lambda: self.leadership(name, value, ttl_s=ttl_s), function, period_s)
 
+    @takes_seconds
     def exclusive(
         self, name: Key, *, ttl_s: float = 10, timeout_s: float | None = 0
     ) -> Callable[[Callable[Given, Awaitable[T]]], Callable[Given, Coroutine[Any, Any, T | None]]]:
@@ -212,6 +222,7 @@ class RecipeMethods(ValueClient):
         The barrier stays closed if the process that closed it exits."""
         return Barrier(self, name)
 
+    @takes_seconds
     def double_barrier(self, name: Key, count: int, *, ttl_s: float = 10) -> DoubleBarrier:
         """Returns a barrier that makes `count` processes enter a block together and leave it together.
 

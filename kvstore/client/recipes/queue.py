@@ -15,6 +15,7 @@ from kvstore.client.errors import ClientError, OutcomeUnknown
 from kvstore.client.recipes.own_keys import first_matching, wait_event
 from kvstore.client.requests import SortTarget
 from kvstore.client.results import KeyValue
+from kvstore.client.rpc._hints import takes_seconds
 from kvstore.client.rpc.update import conflict_backoff
 from kvstore.client.threads.cancellation import take
 from kvstore.client.threads.turns import Turn
@@ -44,6 +45,7 @@ class Queue:
         """Adds a value at the end."""
         await self._add(self._prefix, value)
 
+    @takes_seconds
     async def get(self, timeout_s: float | None = None) -> bytes:
         """Removes and returns the first value, waiting if the queue is empty. Raises `TimeoutError` after `timeout_s`
         (0 does not wait)."""

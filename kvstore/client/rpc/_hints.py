@@ -6,9 +6,13 @@ them too.
 
 from __future__ import annotations
 
+import functools
+import inspect
 import sys
-from collections.abc import Mapping
-from typing import Any, NoReturn
+from collections.abc import Callable, Container, Mapping
+from typing import Any, NoReturn, TypeVar, cast
+
+Function = TypeVar("Function", bound=Callable[..., Any])
 
 _CLIENT_METHODS = {
     "set": "client.put(key, value)",
@@ -39,7 +43,48 @@ def argument_advice(method: str, positional_count: int, named: Mapping[str, obje
         )
     if method in ("get", "delete") and positional_count > 1:
         return f": call `client.{method}(key)` for each key, or `client.{method}(prefix, prefix=True)`"
+    if "timeout" in named:
+        return ": set the time limit of requests with `Client(timeout_s=5)`"
     return ""
+
+
+def reject_unitless(function: str, named: Container[str], parameters: Container[str]) -> None:
+    """Raises TypeError if a call has `timeout=` or `ttl=`, and the function's parameter has the suffix `_s`."""
+    for name in ("timeout", "ttl"):
+        if name in named and f"{name}_s" in parameters:
+            raise TypeError(
+                f"{function}() got an unexpected keyword argument {name!r}: use `{name}_s`, in seconds"
+            ) from None
+
+
+def takes_seconds(method: Function) -> Function:
+    """A decorator for a method with `timeout_s` or `ttl_s`, which applies reject_unitless() to its calls. It adds one
+    frame to the stack."""
+    code = method.__code__
+    parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    default = method.__defaults__[-1] if method.__defaults__ else None
+
+    def call(*arguments: Any, **named: Any) -> Any:
+        reject_unitless(method.__name__, named, parameters)
+        return method(*arguments, **named)
+
+    async def call_and_await(*arguments: Any, **named: Any) -> Any:
+        if named:
+            reject_unitless(method.__name__, named, parameters)
+        return await method(*arguments, **named)
+
+    # Python runs signal handlers after a call with `*` or `**`, where an exception would lose the lock or value that a
+    # blocking method has just returned.
+    def wait(self: object, timeout_s: object = default, **unknown: Any) -> Any:
+        if not unknown:
+            return method(self, timeout_s)
+        reject_unitless(method.__name__, unknown, parameters)
+        return method(self, timeout_s, **unknown)  # raises Python's own TypeError
+
+    wrapper: Callable[..., Any] = wait if parameters == ("self", "timeout_s") else call
+    if inspect.iscoroutinefunction(method):
+        wrapper = call_and_await
+    return cast(Function, functools.wraps(method)(wrapper))
 
 
 class MissingField:
