@@ -18,7 +18,8 @@ from kvstore.client.arguments import to_text
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosed, ClientError, InvalidAuthToken, Unreachable, WatchCanceled
 from kvstore.client.results import Header, WatchBatch, header
-from kvstore.client.rpc.caller import PAUSE_FIRST_S, PAUSE_LONGEST_S, Caller, summary
+from kvstore.client.rpc._hints import takes_seconds
+from kvstore.client.rpc.caller import PAUSE_FIRST_S, PAUSE_LONGEST_S, Caller, StartingWatch, summary
 from kvstore.client.rpc.methods import RANGE, WATCH
 from kvstore.client.rpc.reconnect import reconnecting
 from kvstore.client.threads.cancellation import spawn, stop
@@ -52,8 +53,10 @@ class Watch(ProcessBound):
 
     Entering the watch's block starts the watch, so it delivers every change that is made inside the block. Errors are
     raised by the first read, never on entry. If the store is unreachable, or does not confirm the watch within 2
-    seconds, the block is entered anyway, and the watch starts in the background as soon as it can. Call `created()` to
-    wait for that. A watch with a `start_revision` already has its starting point, and connects when it is first read.
+    seconds, the block is entered anyway, and the watch starts in the background as soon as it can. The client's
+    reads and writes then let the watch start first: once connected, they wait for it for up to 2 seconds or half of
+    their remaining time. Call `created()` to wait without a limit. A watch with a `start_revision` already has its
+    starting point, and connects when it is first read.
 
     The watch reconnects automatically, also in a forked process. While no member can serve it, it keeps retrying, and
     logs a warning after the client's `timeout_s`. `Compacted`, `StoreReplaced` and other permanent errors are raised.
@@ -78,6 +81,7 @@ class Watch(ProcessBound):
         self._fails_fast = False
         self._starting: asyncio.Task[None] | None = None  # runs from the entry until the confirmation
         self._may_enter: asyncio.Event | None = None
+        self._pending: StartingWatch | None = None  # exists from the entry until the confirmation
         self._start_error: Exception | None = None  # for the next read to raise
         self.on_resumed: Callable[[], None] = lambda: None  # called when a member serves the watch again
 
@@ -111,6 +115,7 @@ class Watch(ProcessBound):
         if not self._canceled:
             self._batches.appendleft(batch)
 
+    @takes_seconds
     async def next(self, timeout_s: float | None = None) -> WatchBatch:
         """Returns the next batch. Raises `TimeoutError` if none arrives within `timeout_s`, in which case no event is
         lost and `next()` can be called again. Raises `ClientClosed` if the watch has been canceled."""
@@ -142,6 +147,7 @@ class Watch(ProcessBound):
         self._canceled = True
         self._batches.clear()
         self._notice_fork()
+        self._release_requests()
         await self._drop_stream()
         if self._starting is not None and not self._starting.done():
             await stop(self._starting)
@@ -151,7 +157,7 @@ class Watch(ProcessBound):
             return self
         self._notice_fork()
         if self._may_enter is None:
-            self._may_enter = asyncio.Event()
+            self._may_enter, self._pending = asyncio.Event(), StartingWatch()
             self._starting = spawn(self._start(), "start of a watch")
         try:
             async with asyncio.timeout(min(_ENTRY_WAIT_S, self._caller.settings.timeout_s)):
@@ -161,6 +167,8 @@ class Watch(ProcessBound):
         except asyncio.CancelledError:
             await self.cancel()  # __aexit__ will not be called.
             raise
+        if self._pending is not None:
+            self._caller.starting_watches.add(self._pending)
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
@@ -174,13 +182,32 @@ class Watch(ProcessBound):
         """Reads until the server has confirmed the watch, and leaves any error to the first read."""
         try:
             while not self.next_revision and not self._canceled:
-                await self._pump(lambda: self.next_revision > 0)
-        except Unreachable:
-            self._failure = None  # `wait_for_endpoints` is false, but the store may be up by the first read.
+                try:
+                    await self._pump(lambda: self.next_revision > 0)
+                except Unreachable:
+                    # `wait_for_endpoints` is false, but the store may be up by the next request or the first read.
+                    self._failure = None
+                    self._let_enter()
+                    if self._pending is not None:
+                        await self._pending.pause(None)
+                    if self._pending is None or self._failure is not None:  # A reader has tried since.
+                        return
         except Exception as error:
             self._start_error = error
         finally:
+            self._release_requests()
             self._let_enter()
+
+    def _release_requests(self) -> None:
+        """Lets the client's requests proceed, because the watch has been confirmed or never will be."""
+        pending, self._pending = self._pending, None
+        if pending is not None:
+            self._caller.starting_watches.discard(pending)
+            pending.is_over.set()
+            pending.should_retry.set()  # _start() may be waiting for a request.
+
+    async def _sleep(self, seconds: float) -> None:
+        await (asyncio.sleep(seconds) if self._pending is None else self._pending.pause(seconds))
 
     def _let_enter(self) -> None:
         if self._may_enter is not None:
@@ -191,7 +218,7 @@ class Watch(ProcessBound):
         caller = self._caller.in_this_process()
         if caller is not self._caller:
             self._caller, self._stream, self._was_interrupted = caller, None, True
-            self._starting = self._may_enter = None
+            self._starting = self._may_enter = self._pending = None
 
     async def _pump(self, is_satisfied: Callable[[], bool]) -> None:
         """Reads one response or replaces the stream, unless another reader has meanwhile made `is_satisfied` true.
@@ -225,6 +252,8 @@ class Watch(ProcessBound):
         step = self._state.feed(response)
         if step.failure is not None:
             raise step.failure
+        if self._pending is not None and self.next_revision:
+            self._release_requests()
         self._unconfirmed_count, self._tried_token = 0, ""
         if self._warn_at == math.inf:
             log.info("a member serves the watch of %r again", to_text(self._state.request.key))
@@ -291,7 +320,7 @@ class Watch(ProcessBound):
         """Backs off if members keep dropping the stream. The first attempt on each endpoint is not delayed."""
         excess_count = self._unconfirmed_count - len(self._caller.choice.endpoints)
         if excess_count >= 0:
-            await asyncio.sleep(delay_s(PAUSE_FIRST_S, PAUSE_LONGEST_S, excess_count))
+            await self._sleep(delay_s(PAUSE_FIRST_S, PAUSE_LONGEST_S, excess_count))
 
     async def _open(self) -> WatchStream:
         """Opens a stream to the first endpoint that accepts it, and sends the create request. Retries indefinitely,
@@ -323,7 +352,7 @@ class Watch(ProcessBound):
             if isinstance(reason, Unreachable):
                 self._let_enter()
             self._warn_if_disconnected(reason)
-            await asyncio.sleep(backoff.next_s())
+            await self._sleep(backoff.next_s())
 
         return await reconnecting(caller, create, pause, is_final=lambda error: not error.elsewhere)
 

@@ -30,7 +30,7 @@ from kvstore.client.errors import (
 )
 from kvstore.client.interceptors import OutgoingCall
 from kvstore.client.rpc.login import Login
-from kvstore.client.rpc.methods import AUTHENTICATE, Method
+from kvstore.client.rpc.methods import AUTHENTICATE, DELETE_RANGE, LEASE_REVOKE, PUT, RANGE, TXN, Method
 from kvstore.client.rpc.permissions import advise
 from kvstore.client.rpc.settings import DefaultEndpoint as DefaultEndpoint  # re-exported for compatibility
 from kvstore.client.rpc.settings import Settings as Settings
@@ -55,6 +55,10 @@ ATTEMPT_SHORTEST_S = 0.5  # the minimum timeout of one attempt, if the RPC has t
 REACH_PAUSE_S = 0.05  # the pause between two rounds of reach()
 NEXT_ENDPOINT_S = 0.25  # the delay before a connection attempt to the next endpoint starts
 FOLLOW_S = 1.0  # the interval at which a client reads the file that its endpoints came from
+WATCH_HOLD_S = 2.0
+"""The most seconds for which a starting watch holds up requests. On a working connection, it needs one round trip."""
+_KEY_PATHS = frozenset(method.path for method in (RANGE, PUT, DELETE_RANGE, TXN, LEASE_REVOKE))
+"""The RPCs that read or change keys."""
 
 log = logging.getLogger(__name__)
 
@@ -69,6 +73,54 @@ class Question(Generic[Response]):
     write: bool
     leader: bool
     metadata: Metadata = ()
+
+
+class StartingWatch:
+    """Keeps a client's requests from overtaking a watch that has been entered, but not confirmed.
+
+    A watch begins at the revision of its confirmation. After an outage, it would miss a write that reaches the store
+    first, or a change just after such a read. A request that reads or changes keys therefore waits for the confirmation
+    once it has a connection. Logins and lease renewals never wait.
+
+    The store may serve requests and still not confirm a watch, so the wait is limited. A request keeps half of its
+    time, and all requests together wait at most WATCH_HOLD_S for a watch. Only a further outage restarts that period.
+    """
+
+    def __init__(self) -> None:
+        self.is_over = asyncio.Event()  # set when the watch is confirmed, rejected or canceled
+        self.should_retry = asyncio.Event()  # set when the watch should skip its backoff
+        self._hold_until: dict[bool, float] = {}  # event-loop times, by whether the request needs a leader
+
+    async def pause(self, seconds: float | None) -> None:
+        """Sleeps between two attempts of the watch, but only until a request waits for it."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self.should_retry.wait()
+        self.should_retry.clear()
+
+    def restart_hold(self) -> None:
+        """Called when a request has failed as well, which shows that the fault is not the watch's. Requests that need
+        no leader are not held up again, because they succeed during an outage in which no watch can be confirmed."""
+        self._hold_until.pop(True, None)
+
+    def hold(self, now: float, *, needs_leader: bool) -> float:
+        """Returns the time until which a request should wait, and makes the watch retry if that time is still ahead."""
+        until = self._hold_until.setdefault(needs_leader, now + WATCH_HOLD_S)
+        if until > now:
+            self.should_retry.set()
+        return until
+
+
+async def _wait_for_watches(watches: set[StartingWatch], deadline: float, *, needs_leader: bool) -> None:
+    """Waits for the watches on behalf of a request that must finish by `deadline`, a time on the event loop's clock."""
+    now = asyncio.get_running_loop().time()
+    halfway = (now + deadline) / 2
+    holds = [(watch, min(halfway, watch.hold(now, needs_leader=needs_leader))) for watch in watches]
+    for watch, until in holds:
+        if until > now:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(until):
+                    await watch.is_over.wait()
 
 
 class Caller:
@@ -89,6 +141,8 @@ class Caller:
         self._channels: dict[Endpoint, Channel] = {}
         self.streams: set[Stream[Any, Any]] = set()
         """The open watch streams, which close() cancels."""
+        self.starting_watches: set[StartingWatch] = set()
+        """The watches whose block has been entered without a confirmation. Requests must not overtake them."""
         self._tls: TlsContext | None = None
         self._successor: Callable[[], Caller] | None = None
         self._source = source_of(settings.endpoints)
@@ -127,6 +181,7 @@ class Caller:
         for channel in self._channels.values():
             channel.abandon()
         self._channels.clear()
+        self.starting_watches.clear()
         self._login = self._new_login()
 
     def disown(self, successor: Callable[[], Caller] | None = None) -> None:
@@ -159,6 +214,8 @@ class Caller:
 
     async def close(self) -> None:
         self.closed = True
+        for watch in self.starting_watches:
+            watch.should_retry.set()  # The watch then ends, and releases the requests that wait for it.
         for stream in list(self.streams):
             await stream.close()
         self.streams.clear()
@@ -231,6 +288,9 @@ class Caller:
                     response = await self._attempt(endpoint, question, attempt_s)
                 except ClientError as error:
                     self.note(endpoint, error)
+                    if error.elsewhere or isinstance(error, OutcomeUnknown):
+                        for watch in self.starting_watches:
+                            watch.restart_hold()
                     if not repeatable(error, write=question.write):
                         raise
                     # A retry that ran out of time before it was sent has a less informative error than the previous
@@ -300,6 +360,8 @@ class Caller:
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
         await self.connect(endpoint, timeout_s)
+        if self.starting_watches and question.method.path in _KEY_PATHS:
+            await _wait_for_watches(self.starting_watches, deadline, needs_leader=question.leader)
         token = self.token
         try:
             return await self._send(endpoint, question, deadline)

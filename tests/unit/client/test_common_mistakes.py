@@ -1,13 +1,14 @@
 """Calls that work with other etcd clients fail with a message that shows the form to use."""
 
 import contextlib
+import inspect
 import sys
 from unittest import mock
 
 import pytest
 
 import kvstore
-from kvstore.client import Client, Compare, Lease, Op, RangeResult, sync
+from kvstore.client import Client, Compare, Lease, Lock, Op, RangeResult, sync
 from kvstore.client.concurrency import Turn
 from kvstore.discovery import InvalidInstance, announce
 
@@ -115,3 +116,31 @@ def test_hints_do_not_hide_the_methods_of_a_mixin():
     client = Extended(UNUSED_ENDPOINT)
     with client as result:
         assert (result, client.set) == ("entered", "set")
+
+
+@pytest.mark.parametrize("kind", [Client, sync.Client])
+@pytest.mark.parametrize(
+    ("call", "advice"),
+    [
+        (lambda client: type(client)(timeout=3), r"^Client\(\) got .* 'timeout': use `timeout_s`"),
+        (lambda client: client.lock("name", ttl=5), r"^lock\(\) got .* 'ttl': use `ttl_s`"),
+        (lambda client: client.lock("name", timeout=5), "`timeout_s`"),
+        (lambda client: client.lease(ttl=5), "`ttl_s`"),
+        (lambda client: client.lease_grant(ttl=5), "`ttl_s`"),
+        (lambda client: client.exclusive("name", ttl=5), "`ttl_s`"),
+        (lambda client: client.lock("name").acquire(timeout=1), r"^acquire\(\) got .* use `timeout_s`"),
+        (lambda client: client.queue("name").get(timeout=1), "`timeout_s`"),
+        (lambda client: client.watch("key").next(timeout=1), "`timeout_s`"),
+        (lambda client: client.get("key", timeout=1), r"Client\(timeout_s=5\)"),
+        (lambda client: client.lock("name").acquire(ttl=1), "unexpected keyword argument 'ttl'(?!: use)"),
+    ],
+)
+async def test_timeout_and_ttl_name_the_parameter_with_a_unit(kind, call, advice):
+    with pytest.raises(TypeError, match=advice):
+        await call(kind(UNUSED_ENDPOINT))
+
+
+def test_the_advice_on_units_leaves_signatures_unchanged():
+    assert inspect.iscoroutinefunction(Lock.acquire)
+    for method in (Lock.acquire, sync.Lock.acquire):
+        assert list(inspect.signature(method).parameters) == ["self", "timeout_s"]
