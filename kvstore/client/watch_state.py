@@ -21,6 +21,7 @@ from kvstore.client.rpc.permissions import advise
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 NO_LEADER = "etcdserver: no leader"
+_ALL_WATCHES = -1  # the watch ID of a response to a progress request; a periodic notification names its watch
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 
 
@@ -48,6 +49,8 @@ class WatchState:
     """Whether the current stream has confirmed the watch."""
     seen_revision: int = field(init=False, default=0)
     """A revision that the store is known to have reached. Unlike next_revision, it is never in the future."""
+    requested_progress: WatchBatch | None = field(default=None, init=False)
+    """The latest progress batch if it responded to a request, and None if it was a periodic notification."""
     _incomplete_events: list[Event] = field(init=False, default_factory=list)
     """Events of one revision whose other fragments are still to come."""
 
@@ -79,7 +82,7 @@ class WatchState:
         head = header(response.header)
         if response.events or self._incomplete_events:
             return Step(self._events(response, head))
-        return Step(self._progress(head))
+        return Step(self._progress(head, is_requested=response.watch_id == _ALL_WATCHES))
 
     def _events(self, response: pb.WatchResponse, head: Header) -> Sequence[WatchBatch]:
         """Returns the events of all complete revisions. If more fragments follow, the last revision is held back."""
@@ -97,13 +100,15 @@ class WatchState:
         self.next_revision, self.seen_revision = revision + 1, max(self.seen_revision, revision)
         return (WatchBatch(revision, events, header=head),)
 
-    def _progress(self, head: Header) -> Sequence[WatchBatch]:
+    def _progress(self, head: Header, *, is_requested: bool) -> Sequence[WatchBatch]:
         """Handles a progress notification. A notification that is older than the delivered events comes from a lagging
         member, and is ignored."""
         if head.revision < self.next_revision - 1 or not self.is_created:
             return ()
         self.next_revision, self.seen_revision = head.revision + 1, max(self.seen_revision, head.revision)
-        return (WatchBatch(head.revision, [], is_progress=True, header=head),)
+        batch = WatchBatch(head.revision, [], is_progress=True, header=head)
+        self.requested_progress = batch if is_requested else None
+        return (batch,)
 
 
 def replacement(seen_revision: int, cluster_id: int, current: Header) -> StoreReplaced | None:

@@ -3,13 +3,16 @@
 A range that is often read with `serializable` is cached, and a watch keeps the cache up to date. The cache serves such
 reads even while no member can be reached. While the cache is being loaded, further reads wait for it, so that thousands
 of clients that start together cost the cluster only a few reads. Linearizable reads always go to the cluster.
+
+A cache's watch outlives its token, so a token gets new values only after a check that began after they had arrived.
+Values that the token has already been allowed to read are served immediately, and the check runs in the background.
 """
 
 from __future__ import annotations
 
 import asyncio
 import bisect
-import contextlib
+import math
 from collections.abc import Coroutine
 from typing import Final
 
@@ -19,7 +22,6 @@ from kvstore.client import ClientError, Event, KeyValue
 from kvstore.client.rpc.methods import RANGE
 from kvstore.member.state.encoding.protobuf import varint
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
-from kvstore.relay.failover import LATE_S
 from kvstore.relay.forwarding import READ_TIMEOUT_S, Forwarder
 from kvstore.relay.source_pool import SourcePool
 from kvstore.relay.upstream import as_client_error, token_of
@@ -53,10 +55,9 @@ class RangeCache:
         self._events_before_load: list[Event] | None = []  # None after load()
         self.bytes = 0  # total size of the keys and values
         self.is_complete = False
-        self.token_check = (
-            0,
-            0.0,
-        )  # the revision that the token may read without another check, and until when
+        self.changed_revision = 0  # the revision of the latest event that was applied after the read
+        self.allowed_revision = 0  # the token may read the changes up to this revision without a check
+        self.check_at = 0.0  # the event-loop time from which a read starts a background check of the token
         self.waiting: list[tuple[UnaryCall, bytes]] = []  # reads that came before load(), with their requests
 
     def load(self, kvs: list[KeyValue], revision: int) -> None:
@@ -75,6 +76,7 @@ class RangeCache:
             return
         if event.kv.mod_revision <= self._read_revision:
             return
+        self.changed_revision = event.kv.mod_revision
         if event.type == "PUT":
             self._put(event.kv)
         else:
@@ -99,10 +101,6 @@ class RangeCache:
     def revision(self) -> int:
         """The cluster's revision that the content corresponds to."""
         return max(self._read_revision, self._source.revision)
-
-    def needs_token_check(self) -> bool:
-        revision, trusted_until = self.token_check
-        return self.revision > revision or asyncio.get_running_loop().time() > trusted_until
 
     def answer(self, request: RangeRequest) -> bytes:
         """Returns the encoded RangeResponse for the request."""
@@ -172,10 +170,8 @@ class RangeReads:
                 source.idle.reset()
                 if not cache.is_complete:
                     cache.waiting.append((call, data))
-                elif token and source.is_connected and cache.needs_token_check():
-                    self._spawn(self._answer_after_check(call, source, cache, request))
                 else:
-                    self._answer(call, cache, request)
+                    self._serve(call, source, cache, request)
                 return
             if (
                 cache is None
@@ -185,22 +181,32 @@ class RangeReads:
                 self._start_caching(token, request)
         self._forward(call, data)
 
-    def _answer(self, call: UnaryCall, cache: RangeCache, request: RangeRequest) -> None:
+    def _serve(self, call: UnaryCall, source: WatchSource, cache: RangeCache, request: RangeRequest) -> None:
+        if source.token and source.is_connected:
+            if cache.changed_revision > cache.allowed_revision:
+                self._spawn(self._answer_after_check(call, source, cache, request))
+                return
+            if asyncio.get_running_loop().time() >= cache.check_at:
+                cache.check_at = math.inf  # Further reads start no check until this one has finished.
+                self._spawn(self._check_token(source, cache))
         self.hits += 1
         call.reply(cache.answer(request))
+
+    async def _check_token(self, source: WatchSource, cache: RangeCache) -> None:
+        """Checks the source's token. If the cluster rejects it, the source is no longer shared."""
+        try:
+            await self._pool.check_token(source.token)
+        finally:
+            cache.check_at = asyncio.get_running_loop().time() + TOKEN_TRUST_S
 
     async def _answer_after_check(
         self, call: UnaryCall, source: WatchSource, cache: RangeCache, request: RangeRequest
     ) -> None:
-        """Responds with values that predate a check of the token, because the cache's watch outlives the token."""
-        revision, response = cache.revision, cache.answer(request)
-        # A hung member must not hold up the values that the token was already allowed to read.
-        wait_s = 0 if self._pool.has_token_check_timed_out else LATE_S
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(None if revision > cache.token_check[0] else wait_s):
-                await self._pool.check_token(source.token)
+        """Responds with values that predate a check of the token, or forwards the read if the token is rejected."""
+        revision, response = cache.changed_revision, cache.answer(request)
+        await self._check_token(source, cache)
         if source.is_shared:
-            cache.token_check = revision, asyncio.get_running_loop().time() + TOKEN_TRUST_S
+            cache.allowed_revision = max(cache.allowed_revision, revision)
             self.hits += 1
             call.reply(response)
         else:
@@ -254,7 +260,7 @@ class RangeReads:
             waiting, cache.waiting = cache.waiting, []
             for call, data in waiting:
                 if cache.is_complete:
-                    self._answer(call, cache, RangeRequest.FromString(data))
+                    self._serve(call, source, cache, RangeRequest.FromString(data))
                 else:
                     self._forward(call, data)
 

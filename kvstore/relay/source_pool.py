@@ -39,7 +39,6 @@ class SourcePool:
         self._sources_by_range: dict[str, RangeMap[WatchSource]] = {}  # the same sources, by token
         self.logins: dict[str, LoginStream] = {}  # each by its token and by its alias
         self._token_checks: dict[str, asyncio.Task[None]] = {}
-        self.has_token_check_timed_out = False  # refers to the latest check of any token
         self.disconnected_at: dict[WatchSource, float] = {}  # when each live source lost its member
         self._is_cluster_unreachable = False  # whether a source has been disconnected for NO_LEADER_AFTER_S
 
@@ -97,9 +96,8 @@ class SourcePool:
     async def _check_token(self, token: str, key: bytes) -> None:
         client = self._upstream.acquire(token)
         late_timer = asyncio.get_running_loop().call_later(LATE_S, self._upstream.failover.suspect)
-        timeout = asyncio.timeout(TOKEN_CHECK_TIMEOUT_S)
         try:
-            async with timeout:
+            async with asyncio.timeout(TOKEN_CHECK_TIMEOUT_S):
                 await client.get(key, serializable=True, count_only=True)
             self._upstream.tokens.used(token)
         except (InvalidAuthToken, AuthStoreOld):
@@ -108,7 +106,6 @@ class SourcePool:
             pass  # Other errors say nothing about the token.
         finally:
             late_timer.cancel()
-            self.has_token_check_timed_out = timeout.expired()
             del self._token_checks[token]
             await self._upstream.release(token)
 

@@ -272,7 +272,7 @@ class WatchSource:
         self._watch = watch = self._watch_opener.watch(
             key, range_end=range_end or None, start_revision=self._start_revision, **self.options._asdict()
         )
-        async with watch:
+        async with _closing(watch):
             created_revision = await watch.created()
             if self.is_live:
                 self.log.revision, self.log.compact_revision = created_revision, created_revision + 1
@@ -310,7 +310,7 @@ class WatchSource:
                     key, range_end=range_end or None, no_put=True, no_delete=True
                 )
                 with contextlib.suppress(Compacted):
-                    async with watch:
+                    async with _closing(watch):
                         await self._notify_at_each(watch)
         except ClientError:  # The token may have expired. Only the watches that need notifications must move.
             self.is_shared = False
@@ -344,7 +344,8 @@ class WatchSource:
             self._deliver()
         if batch.is_progress and self._progress_answered is not None:
             self._progress_answered.set()
-        elif batch.is_progress:
+        # A request that was repeated or has timed out gets a response that no task waits for.
+        if batch.is_progress and self._watch and batch is not self._watch._state.requested_progress:
             for subscriber in self.subscribers:
                 subscriber.progressed(self, self.revision)
 
@@ -384,6 +385,14 @@ class WatchSource:
         if not self.subscribers:  # A client that long-polls will ask for the events between its watches.
             return True
         return self.hub.watcher_count - self.hub.behind_count < len(self.subscribers)
+
+
+def _closing(watch: Watch) -> contextlib.AsyncExitStack:
+    """Returns a context manager that cancels the watch on exit. Entering the watch itself would make the requests of
+    all clients that share the connection wait for its confirmation."""
+    stack = contextlib.AsyncExitStack()
+    stack.push_async_exit(watch)
+    return stack
 
 
 def encode(kv: KeyValue) -> bytes:

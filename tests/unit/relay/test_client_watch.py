@@ -7,6 +7,7 @@ import pytest
 
 from kvstore.client import Event, KeyValue, WatchBatch
 from kvstore.client.errors import Compacted, InvalidAuthToken, StoreReplaced, WatchCanceled
+from kvstore.client.watch_state import WatchState
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse
 from kvstore.relay import range_reads, source_pool
 from kvstore.relay.namespace import Namespace
@@ -241,21 +242,78 @@ async def test_a_rejected_token_ends_the_stream_only_if_the_client_resumes_it(st
     assert (bool(stream.call.ended), last_response(stream).canceled) == (resumes, not resumes)
 
 
-async def test_only_reads_of_new_values_keep_waiting_for_a_hung_member(store, monkeypatch):
-    await store.connect()
-    pool, responds = store.relay.pool, asyncio.Event()
-    pool.sources[0].cache = cache = range_reads.RangeCache(pool.sources[0])
-    cache.load([], 100)
-    reads = range_reads.RangeReads(Mock(), pool)
-    store.get = lambda *args, **options: responds.wait()
-    monkeypatch.setattr(source_pool, "TOKEN_CHECK_TIMEOUT_S", 0)
-    await pool.check_token("t")
+async def cached(store, monkeypatch):
+    """Returns a function that reads a cached key, and a list with a future for each token check."""
     monkeypatch.setattr(source_pool, "TOKEN_CHECK_TIMEOUT_S", 60)
-    for checked_revision in (100, 99):
-        cache.token_check, call = (checked_revision, 0.0), Mock(metadata={"token": "t"})
+    monkeypatch.setattr(range_reads, "TOKEN_TRUST_S", 0)
+    await store.connect()
+    (source,), checks = store.relay.pool.sources, []
+    source.cache = range_reads.RangeCache(source)
+    source.cache.load([], 100)
+    forwarder = Mock()
+    forwarder.unary.return_value.handler = lambda call, data: call.forwarded()
+    reads = range_reads.RangeReads(forwarder, store.relay.pool)
+
+    def get(*arguments, **options):
+        checks.append(asyncio.get_running_loop().create_future())
+        return checks[-1]
+
+    async def read():
+        call = Mock(metadata={"token": "t"})
         reads.range(call, RangeRequest(key=b"a/1", serializable=True).SerializeToString())
         await settle()
-        assert call.reply.called == (checked_revision == 100)
-    responds.set()
+        return call
+
+    store.get = get
+    return read, checks
+
+
+async def test_allowed_values_are_served_during_a_check_until_it_rejects_the_token(store, monkeypatch):
+    read, checks = await cached(store, monkeypatch)
+    store.relay.pool.sources[0].log.revision = 105  # Progress alone changes no value.
+    assert all([(await read()).reply.called for _ in range(3)])
+    (check,) = checks
+    check.set_exception(EXPIRED)
     await settle()
-    assert call.reply.called and not pool.has_token_check_timed_out
+    call = await read()
+    assert call.forwarded.called and not call.reply.called
+
+
+@pytest.mark.parametrize("is_valid", [True, False])
+async def test_a_new_value_waits_for_a_check_that_began_after_it(store, monkeypatch, is_valid):
+    read, checks = await cached(store, monkeypatch)
+    await read()
+    store.revision += 1
+    await settle()
+    call = await read()
+    checks[0].set_result(None)
+    await settle()
+    assert not call.reply.called
+    if is_valid:
+        checks[1].set_result(None)
+    else:
+        checks[1].set_exception(EXPIRED)
+    await settle()
+    assert (call.reply.called, call.forwarded.called) == (is_valid, not is_valid)
+    assert (await read()).reply.called == is_valid
+    if is_valid:
+        checks[2].set_result(None)
+
+
+async def test_only_periodic_progress_is_passed_on(store):
+    stream = await store.connect(progress_notify=True)
+    (source,), (watch,) = store.relay.pool.sources, store.watches
+    watch._state = WatchState(WatchCreateRequest(key=b"a/"))
+    watch._state.feed(WatchResponse(header={"revision": 100}, created=True))
+    for watch_id, is_passed_on in [(-1, False), (0, True), (-1, False)]:
+        stream.call.sent.clear()
+        (batch,) = watch._state.feed(WatchResponse(header={"revision": 100}, watch_id=watch_id)).batches
+        source._receive(batch)
+        await settle()
+        assert bool(stream.call.sent) == is_passed_on
+
+
+async def test_an_upstream_watch_holds_up_no_request_of_the_shared_connection(store, monkeypatch):
+    monkeypatch.setattr(UpstreamWatch, "__aenter__", enter := AsyncMock())
+    await store.connect(progress_notify=True)
+    assert store.watches and not enter.called
