@@ -78,6 +78,7 @@ class Sender:
         self._blocked: OrderedDict[int, Stream] = OrderedDict()
         """The streams with queued data, keyed by stream number. The first stream sends next. See invariant 2."""
         self._queued_bytes = 0
+        self._queued_replies: set[int] = set()  # the numbers of the unary RPCs with queued data
         self._output_bytes = 0  # approximate size of `output`: some small frames are not counted
         self._unsent_bytes = 0  # bytes queued since `output` was last taken
         self._is_socket_full = False
@@ -136,6 +137,8 @@ class Sender:
     def _reply_large(self, stream: Stream, framed: Sequence[bytes]) -> None:
         self.send_parts(stream, framed)
         self._unsent_bytes += stream.pending_bytes  # take_output() will follow, since the headers are queued
+        if stream.pending_bytes:
+            self._queued_replies.add(stream.number)
         self.finish(stream, 0, "")
 
     def send(self, stream: Stream, message: bytes) -> None:
@@ -244,6 +247,7 @@ class Sender:
 
     def _send_trailers(self, stream: Stream) -> None:
         assert stream.trailers is not None, "finish() or end_data() must set the trailers first"
+        self._queued_replies.discard(stream.number)
         stream.handler = None  # breaks a reference cycle, so that the garbage collector is not needed
         if stream.trailers == NO_TRAILERS:
             self.emit(frame(h2.DATA, h2.END_STREAM, stream.number))
@@ -263,6 +267,7 @@ class Sender:
             stream.pending.clear()
             stream.pending_bytes = 0
         self._blocked.pop(stream.number, None)
+        self._queued_replies.discard(stream.number)
 
     # Flow control
 
@@ -377,9 +382,11 @@ class Sender:
     @property
     def has_room(self) -> bool:
         """Whether another large reply may be produced now: this iteration's budget is not spent, and the connection is
-        not congested."""
+        not congested. Streams that wait only for their own windows, such as unread watches, hold up no reply."""
         produced = self._output_bytes + self._unsent_bytes
-        return produced <= self._limits.turn_bytes and not self.is_turn_budget_spent and not self.is_congested
+        if produced > self._limits.turn_bytes or self.is_turn_budget_spent:
+            return False
+        return not (self._queued_replies or self._blocked or self._is_socket_full) or not self.is_congested
 
 
 class _CancellationListener:

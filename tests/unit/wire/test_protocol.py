@@ -21,7 +21,7 @@ from kvstore.transport.wire.protocol import (
     THROTTLE_ONLY_IF_OTHERS_WITHIN_S,
 )
 from tests.support.fixtures.wire_protocol import START, sides
-from tests.unit.wire.peer import CHAT, ECHO, HOLD, framed
+from tests.unit.wire.peer import CHAT, ECHO, HOLD, Peer, framed
 
 __all__ = ["sides"]
 
@@ -361,6 +361,25 @@ def test_large_replies_are_delayed_only_for_slow_clients(sides):
     side.receive(h2.frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(1 << 20)))
     side.loop.run()
     assert len(reply_times) == 4
+
+
+@pytest.mark.parametrize("ending", [h2.WINDOW_UPDATE, h2.RST_STREAM])
+@pytest.mark.parametrize("limit", ["congested_bytes", "congested_bytes_of_all"])
+def test_only_an_unread_reply_holds_up_other_replies_and_unread_streams_do_not(limit, ending):
+    peer = Peer(Limits(**{limit: 1000}), window=100)
+    for number in (1, 3):
+        peer.open(number, CHAT)
+        peer.service.chats[-1].call.send(b"x" * 2000)
+    peer.feed(peer.request(5, HOLD) + peer.request(7, HOLD))
+    peer.take()
+    (first, _), (second, _) = peer.service.held
+    assert not first.congested
+    first.reply(b"x" * 2000)
+    peer.take()
+    assert second.congested
+    peer.send(ending, 0, 5, h2.U32.pack(2000 if ending == h2.WINDOW_UPDATE else h2.CANCEL))
+    peer.take()
+    assert not second.congested
 
 
 def test_large_replies_continue_when_all_frames_are_handled(side):
