@@ -18,7 +18,7 @@ from kvstore.member.http.checks import Checks
 from kvstore.member.http.pages import HTML, JSON, Page, Query, Route, json_page
 from kvstore.member.settings.values import redacted_argument
 from kvstore.rpc import Methods
-from kvstore.version import CLUSTER_VERSION, ETCD_VERSION, VERSION
+from kvstore.version import CLUSTER_VERSION, VERSION
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -138,8 +138,12 @@ class HttpServer(LazyHttp):
         return client_origins(self._context.machine)
 
     async def _version(self, query: Query) -> Page:
-        versions = {"etcdserver": ETCD_VERSION, "etcdcluster": CLUSTER_VERSION, "storage": CLUSTER_VERSION}
-        versions["kvstore"] = VERSION
+        versions = {
+            "etcdserver": self._context.config.reported_etcd_version,
+            "etcdcluster": CLUSTER_VERSION,
+            "storage": CLUSTER_VERSION,
+            "kvstore": VERSION,
+        }
         return json_page(versions)
 
     async def _debug_vars(self, query: Query) -> Page:

@@ -60,6 +60,7 @@ class Config:
     strict_reconfig_check: bool
     slow_leader_transfer: bool
     max_learners: int
+    reported_etcd_version: str
     max_expiry_hold_s: float
     snapshot_send_bytes_per_s: int
     force_new_cluster: bool

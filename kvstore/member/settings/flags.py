@@ -23,11 +23,13 @@ from kvstore.member.settings.values import (
     one_of,
     origins,
     parse_url,
+    release_number,
     switch,
     urls_of,
     years,
 )
 from kvstore.shared.durations import parse_duration
+from kvstore.version import ETCD_VERSION
 
 
 @dataclass(frozen=True)
@@ -232,6 +234,11 @@ SECTIONS: dict[str, dict[str, Flag]] = {
         "max-learners": Flag(
             "1", _count, "maximum number of learners (non-voting members), not counting read-only members"
         ),
+        "reported-etcd-version": Flag(
+            ETCD_VERSION,
+            release_number,
+            "etcd version to report to clients, some of which reject old or new servers",
+        ),
         "max-expiry-hold": Flag(
             "60s",
             parse_duration,
@@ -415,7 +422,9 @@ WITHOUT_EFFECT: dict[str, EtcdFlag] = {
     "pre-vote": EtcdFlag("pre-vote is always on", _ON, True),
     "raft-read-timeout": EtcdFlag("failed members are detected by missing heartbeats", ("5s",)),
     "raft-write-timeout": EtcdFlag("failed members are detected by missing heartbeats", ("5s",)),
-    "wait-cluster-ready-timeout": EtcdFlag("a member serves as soon as it can", ("5s",)),
+    "wait-cluster-ready-timeout": EtcdFlag(
+        "a member sends clients elsewhere until it has caught up", ("5s",)
+    ),
     "set-member-localaddr": EtcdFlag("the system chooses the address that a member dials from", _OFF, True),
     "socket-reuse-address": EtcdFlag("it is always on", (*_ON, *_OFF), True),
     "unsafe-no-fsync": EtcdFlag("acknowledged writes are always synced to disk", _OFF, True),

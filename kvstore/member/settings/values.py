@@ -199,6 +199,12 @@ def origins(text: str) -> tuple[str, ...]:
     return names(text)
 
 
+def release_number(text: str) -> str:
+    if not re.fullmatch(r"[0-9]+\.[0-9]+\.[0-9]+", text):
+        raise ValueError("must have three numbers, such as 3.6.0")
+    return text
+
+
 def years(text: str) -> int:
     number = integer(text)
     if not 0 <= number <= 1000:

@@ -180,7 +180,7 @@ def test_changes_of_an_unknown_member(servers):
 
 def test_status(servers):
     reference, ours = (response.body for response in call_both(servers, "/v3/maintenance/status", "{}"))
-    assert set(reference) <= set(ours) and re.fullmatch(r"3\.5\.\d+", ours["version"])
+    assert set(reference) <= set(ours) and re.fullmatch(r"3\.\d+\.\d+", ours["version"])
     assert ours["leader"] == ours["header"]["member_id"] and int(ours["raftIndex"]) > 0
 
 

@@ -9,7 +9,7 @@ import subprocess
 import grpc
 import pytest
 
-from tests.support.http import fetch
+from tests.support.http import fetch, metric
 from tests.support.programs import run_kvctl
 from tools.launcher.calls import Calls
 from tools.launcher.cluster import running_cluster
@@ -220,3 +220,14 @@ def test_invalid_bytes_end_only_their_connection():
                 while sock.recv(4096):
                     pass
         assert member.calls.put(b"still", b"here").header.revision == 2
+
+
+@pytest.mark.parametrize(
+    ("flags", "version"), [([], "3.7.1"), (["--reported-etcd-version=3.5.30"], "3.5.30")]
+)
+def test_the_etcd_version_is_reported_everywhere_and_the_storage_version_stays(flags, version):
+    with running_cluster(flags=flags) as cluster:
+        (member,) = cluster.members
+        assert (member.status().version, member.status().storageVersion) == (version, "3.5.0")
+        assert json.loads(fetch(f"http://{member.endpoint}/version")[1])["etcdserver"] == version
+        assert metric(member.endpoint, f'etcd_server_version{{server_version="{version}"}}') == 1

@@ -10,7 +10,13 @@ from kvstore.shared.meters import HealthMeter, Usages
 from kvstore.shared.scheduler import Scheduler
 from kvstore.transport.wire.server import serve
 
-CONFIG = {"max_request_bytes": 3 << 19, "enable_grpc_gateway": True, "cors": ("*",), "host_whitelist": ("*",)}
+CONFIG = {
+    "max_request_bytes": 3 << 19,
+    "enable_grpc_gateway": True,
+    "cors": ("*",),
+    "host_whitelist": ("*",),
+    "reported_etcd_version": "3.6.1",
+}
 
 
 @asynccontextmanager

@@ -12,7 +12,6 @@ from kvstore.member.http.pages import Page, Route
 from kvstore.member.http.server import BUFFER_BYTES_MAX
 from kvstore.pb.etcdserverpb_pb2 import PutRequest, PutResponse
 from kvstore.rpc import UnaryMethod
-from kvstore.version import ETCD_VERSION
 from tests.unit.http.harness import http_server
 
 METHODS = {
@@ -57,7 +56,7 @@ async def test_the_command_line_is_served_without_bucket_secrets(server, monkeyp
 
 async def test_pages(server):
     status, body = await exchange(server, "GET /version")
-    assert status == 200 and json.loads(body)["etcdserver"] == ETCD_VERSION
+    assert status == 200 and json.loads(body)["etcdserver"] == "3.6.1"
     _, body = await exchange(server, "GET /debug/vars")
     assert json.loads(body)["raft.status"] == {"id": "9", "term": 2, "commit": 6, "applied": 5, "lead": "9"}
     assert json.loads((await exchange(server, "GET /openapi.json"))[1])["openapi"].startswith("3.")

@@ -147,6 +147,7 @@ def test_socket_files_and_repeated_urls():
             (arguments, "flag provided but not defined: -bogus")
             for arguments in (["--bogus"], ["-bogus=1"], ["-bogus", "1"])
         ),
+        (["--reported-etcd-version=v3.7.1"], "must have three numbers"),
         (["stray"], "'stray' is not a valid flag"),
         (["--feature-gates=InitialCorruptChek=true"], "unrecognized feature gate: InitialCorruptChek"),
         *(

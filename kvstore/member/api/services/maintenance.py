@@ -14,7 +14,7 @@ from kvstore.member.replication.leaderless import log_end
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Methods, Status, UnaryCall, UnaryMethod
 from kvstore.shared.scheduler import Job
-from kvstore.version import CLUSTER_VERSION, ETCD_VERSION, VERSION
+from kvstore.version import CLUSTER_VERSION, VERSION
 from raft import ConfState
 from raft.membership import voters_of
 
@@ -57,7 +57,7 @@ class MaintenanceService:
         """Reports this member's status. Works without a leader, because operators use it to diagnose leader loss."""
         context, machine, node = self._context, self._context.machine, self._context.driver.node
         reply = pb.StatusResponse(
-            version=ETCD_VERSION,
+            version=context.config.reported_etcd_version,
             dbSize=machine.space.db_size,
             leader=node.leader_id,
             raftIndex=node.commit,
