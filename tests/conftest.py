@@ -94,6 +94,7 @@ SOURCE_ONLY = {
         "unit/test_verification.py::test_counts_are_recorded",
     ),
     "its members shorten their logs by patching compiled code": (
+        "integration/cluster/failover/test_restarted_member.py::test_a_member_that_receives_a_snapshot_fails_no_request",
         "integration/backup/test_archive.py::test_an_outage_is_logged_once_and_caught_up_by_the_next_leader",
         "integration/backup/test_damage.py::test_a_missing_truncated_or_stale_database_is_replaced",
         "integration/backup/test_damage.py::test_a_repair_reports_a_full_disk_and_loses_nothing_once_there_is_room",
