@@ -132,8 +132,13 @@ values as hexadecimal escapes. With `-w json`, it also makes the `member` comman
 
 ## Waiting for the server
 
-If no server accepts connections, kvctl retries for `--command-timeout` (at most 5 s), as etcdctl does. A script can \
-therefore run a command immediately after `kvstore &`.
+If no server accepts connections, kvctl retries for `--command-timeout`, and then gives the request the same \
+time. A script can therefore run a command immediately after `kvstore &`.
+
+Long-running commands print one notice and keep waiting for a server and its leader, unless you set \
+`--command-timeout` or `lock --wait`. These are `watch`, `lock`, `elect`, `lease keep-alive`, `make-mirror`, \
+`migrate --follow`, `log --follow`, `services watch` and `top`. `lock --wait 0` is a short command. \
+A TLS mismatch is always reported immediately.
 
 ## Exit status
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -12,6 +13,7 @@ import click
 from kvstore import client as aio
 from kvstore.cli.failures import BAD_CONNECTION, ERROR, CommandFailed
 from kvstore.cli.fastpath.connection import Failed, Server, Unusual
+from kvstore.cli.lazy import methods, pb
 from kvstore.cli.options import DURATIONS, NAMES, Settings
 from kvstore.cli.process import is_out_of_memory
 from kvstore.cli.text import format_duration
@@ -23,8 +25,10 @@ if TYPE_CHECKING:
     from kvstore.client.rpc.methods import Method, Request, Response
 
 Result = TypeVar("Result")
-MAX_START_WAIT_S = 5.0
 NOTICE_AFTER_S = 1.0
+RECONNECT_PAUSE_S = 0.25
+"""The seconds between a long-running command's attempts to connect. Its wait may last for days, so it must not flood
+the network or the name server."""
 HIDDEN = "***"
 # etcdctl gets this error while it connects, and exits with BAD_CONNECTION. kvctl uses the same exit status.
 WRONG_LOGIN = "etcdserver: authentication failed, invalid user ID or password"
@@ -37,12 +41,16 @@ def with_client(
     failing: str = "",
     status: int = ERROR,
     anyway: bool = False,
+    long_running: bool = False,
+    needs_leader: bool = True,
+    waits: bool = True,
 ) -> Result:
     """Runs `action` with a client, after waiting for a server that is still starting. Raises CommandFailed.
 
     `failing` is the text that precedes the server's error, as in "failed to grant lease (...)", and `status` is the
     exit status for such an error. With `anyway`, the action runs even if no server is reachable. This is for actions
-    that report unreachable servers themselves.
+    that report unreachable servers themselves. A `long_running` command waits in wait_for_server(), which gets
+    `needs_leader`. Any other command waits for --command-timeout. Without `waits`, the action does its own waiting.
     """
     import asyncio  # imported late, because the import takes longer than running a short command
 
@@ -55,7 +63,10 @@ def with_client(
         try:
             async with settings.client() as client:
                 try:
-                    await _reach(client, settings)
+                    if long_running:
+                        await wait_for_server(client, settings, needs_leader=needs_leader)
+                    elif waits:
+                        await reach(client, settings)
                 except aio.Unreachable:
                     if not anyway:
                         raise
@@ -113,12 +124,49 @@ def _client_errors_explained(settings: Settings, failing: str, status: int) -> I
         raise CommandFailed(f"{failing} ({text})" if failing else text, status) from None
 
 
-async def _reach(client: aio.Client, settings: Settings) -> None:
-    """Waits for a server that is still starting, for as long as etcdctl does. On a terminal it prints a notice after
-    NOTICE_AFTER_S."""
+async def wait_for_server(
+    client: aio.Client, settings: Settings, limit_s: float = math.inf, *, needs_leader: bool = True
+) -> None:
+    """Waits for the first connection of a command that survives outages, and prints one notice if that takes long. With
+    `needs_leader`, it also waits for a leader, because the members of a starting cluster accept connections earlier.
+
+    Raises the last ClientError after `limit_s`, or after --command-timeout if the user gave it. A TLS mismatch and a
+    failed login end the wait immediately.
+    """
     import asyncio
 
-    reach_task = asyncio.ensure_future(client.caller.reach(min(settings.command_timeout_s, MAX_START_WAIT_S)))
+    from kvstore.client.rpc.caller import REACH_PAUSE_S
+
+    if settings.given_timeout_s is not None:
+        limit_s = min(limit_s, settings.given_timeout_s)
+    clock = asyncio.get_running_loop().time
+    deadline, is_first = clock() + limit_s, True
+    while True:
+        try:
+            # A later call tries the current endpoints once. A slower attempt continues, and the next call uses it.
+            await client.caller.reach(min(limit_s, NOTICE_AFTER_S) if is_first else REACH_PAUSE_S)
+            if needs_leader:
+                await client.caller.read(methods.MEMBER_LIST, pb.MemberListRequest(linearizable=True))
+            return
+        except aio.ClientError as error:
+            if error.message == WRONG_LOGIN or (isinstance(error, aio.Unreachable) and error.by_tls):
+                raise
+            if not error.elsewhere:
+                return  # The server works, and may reject only this request.
+            if limit_s <= NOTICE_AFTER_S or clock() >= deadline:
+                raise
+            if is_first:
+                click.echo(f"{explain(error, settings)}; retrying", err=True)
+        is_first = False
+        await asyncio.sleep(min(RECONNECT_PAUSE_S, deadline - clock()))
+
+
+async def reach(client: aio.Client, settings: Settings) -> None:
+    """Waits up to --command-timeout for a server that is still starting. On a terminal it prints a notice after
+    NOTICE_AFTER_S. Raises Unreachable."""
+    import asyncio
+
+    reach_task = asyncio.ensure_future(client.caller.reach(settings.command_timeout_s))
     try:
         done, _ = await asyncio.wait((reach_task,), timeout=NOTICE_AFTER_S if sys.stderr.isatty() else None)
         if not done:

@@ -81,7 +81,8 @@ def list_(settings: Settings) -> None:
 def keep_alive(settings: Settings, text: str, once: bool) -> None:
     """Renew a lease until it expires or is revoked, or until you stop the command.
 
-    If the connection is lost, kvctl reconnects. It exits with an error if no renewal succeeds for a whole TTL.
+    If the connection is lost, kvctl reconnects. After the first renewal, it exits with an error if no renewal succeeds
+    for a whole TTL.
     """
     lease_id = _lease_id(text)
     printer = settings.printer()
@@ -111,7 +112,7 @@ def keep_alive(settings: Settings, text: str, once: bool) -> None:
             expires_at = sent_at + response.TTL
             await asyncio.sleep(max(response.TTL / 3, 0.5))
 
-    with_client(settings, renew, status=BAD_CONNECTION)
+    with_client(settings, renew, status=BAD_CONNECTION, long_running=not once)
 
 
 def _lease_id(text: str) -> int:

@@ -7,8 +7,10 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import AsyncIterator
+import time
+from collections.abc import AsyncIterator, Coroutine
 from dataclasses import asdict
+from typing import Any
 
 import click
 
@@ -16,7 +18,7 @@ from kvstore import client as aio
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.lazy import methods, output, pb
 from kvstore.cli.options import SECONDS, Command, Parsed, Settings, flag, switch
-from kvstore.cli.run import with_client, write
+from kvstore.cli.run import reach, wait_for_server, with_client, write
 from kvstore.cli.signals import stopping, until_any
 from kvstore.cli.tethered.command import run_tethered
 from kvstore.cli.tethered.guardian import KILL_AFTER_S
@@ -60,8 +62,8 @@ Background processes that COMMAND leaves behind when it exits normally keep runn
 )
 @flag(
     "--wait",
-    f"Exit with status {BUSY} if another client still holds the lock after this time (30 or 30s); 0: do not wait.  "
-    "[default: no limit]",
+    f"Exit with status {BUSY} if another client still holds the lock after this time (30 or 30s), which includes "
+    "the wait for a server; 0: do not wait for the lock.  [default: no limit]",
     type=WAIT,
     default=None,
 )
@@ -85,17 +87,15 @@ def lock(
 
     async def hold(client: aio.Client) -> int:
         client.caller.wait_once_connected()
-        async with (
-            stopping() as stop,
-            _acquired(client.lock(arguments[0], ttl_s=ttl, timeout_s=wait), stop) as lock,
-        ):
+        lock = client.lock(arguments[0], ttl_s=ttl)
+        async with stopping() as stop, _acquired(lock, _acquire(client, settings, lock, wait), stop):
             if len(arguments) > 1:
                 return await _run(arguments[1:], lock, ttl, stop_on_loss)
             await _show(client, lock, printer)
             await _hold_until_stopped(lock, stop)
             return 0
 
-    return with_client(settings, hold)
+    return with_client(settings, hold, waits=False)
 
 
 ELECT_EXAMPLE = """\b
@@ -118,26 +118,50 @@ def elect(settings: Settings, arguments: tuple[str, ...], listen: bool) -> None:
         raise bad_arguments("proposal given but -l is set")
     printer = settings.printer()
     if listen:
-        with_client(settings, lambda client: _observe(client, arguments[0], printer))
+        with_client(settings, lambda client: _observe(client, settings, arguments[0], printer), waits=False)
         return
 
     async def campaign(client: aio.Client) -> None:
         client.caller.wait_once_connected()
         leadership = client.leadership(*arguments, ttl_s=ELECTION_TTL_S)
-        async with stopping() as stop, _acquired(leadership, stop):
+        async with stopping() as stop, _acquired(leadership, _acquire(client, settings, leadership), stop):
             await _show(client, leadership, printer)
             await _hold_until_stopped(leadership, stop)
 
-    with_client(settings, campaign)
+    with_client(settings, campaign, waits=False)
+
+
+async def _acquire(
+    client: aio.Client, settings: Settings, lock: aio.Leased, wait_s: float | None = None
+) -> None:
+    """Waits for a server and then for the lock, for `wait_s` in total. With 0, the command is a short one, which waits
+    only for a server that is starting."""
+    if wait_s is None:
+        await wait_for_server(client, settings)
+    elif wait_s <= 0:
+        await reach(client, settings)
+    else:
+        deadline = time.monotonic() + wait_s
+        try:
+            await wait_for_server(client, settings, wait_s)
+        except aio.Unreachable:
+            # A very short limit must not cut off the first attempt to connect to a healthy server.
+            if wait_s >= settings.dial_timeout_s:
+                raise
+        wait_s = max(deadline - time.monotonic(), 0)
+    await lock.acquire(wait_s)
 
 
 @contextlib.asynccontextmanager
-async def _acquired(lock: aio.Leased, stop: asyncio.Event) -> AsyncIterator[aio.Leased]:
-    """Waits until the lock is acquired or the election won. Fails if kvctl is stopped or the lease expires first."""
+async def _acquired(
+    lock: aio.Leased, acquiring: Coroutine[Any, Any, None], stop: asyncio.Event
+) -> AsyncIterator[None]:
+    """Runs `acquiring`, and releases the lock after the block. Fails if kvctl is stopped or the lease expires before
+    the lock is acquired or the election won."""
     # The commands report a loss themselves, in the words of etcdctl.
     logging.getLogger("kvstore.client.locks").setLevel(logging.ERROR)
     try:
-        if not await until_any(lock.acquire(), stop):
+        if not await until_any(acquiring, stop):
             raise CommandFailed("stopped while waiting")
     except aio.LeaseLost:
         raise CommandFailed("session expired") from None
@@ -146,7 +170,7 @@ async def _acquired(lock: aio.Leased, stop: asyncio.Event) -> AsyncIterator[aio.
             "the lock is held by another client; try again later, or raise --wait", BUSY
         ) from None
     try:
-        yield lock
+        yield
     finally:
         await lock.release()
 
@@ -212,13 +236,14 @@ async def _run(command: tuple[str, ...], lock: aio.Leased, ttl_s: int, stop_on_l
     return status if status >= 0 else 128 - status
 
 
-async def _observe(client: aio.Client, name: str, printer: output.Printer) -> None:
+async def _observe(client: aio.Client, settings: Settings, name: str, printer: output.Printer) -> None:
     """Prints the current leader of the election, and each new leader, until kvctl is stopped."""
     from kvstore.client.recipes.election import observe_key
 
     client.caller.wait_once_connected()
 
     async def follow() -> None:
+        await wait_for_server(client, settings)
         async for header, holder in observe_key(client, name):
             response = pb.RangeResponse(header=asdict(header), kvs=[asdict(holder)])
             write(printer.get(response))

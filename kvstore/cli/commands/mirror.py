@@ -98,10 +98,11 @@ def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any)
     )
     from kvstore.backup.migration_stores import MigrationFailed
     from kvstore.backup.mirror import Mirror
-    from kvstore.cli.run import with_client
+    from kvstore.cli.run import wait_for_server, with_client
 
     async def run(source: Client) -> None:
         async with destination.client() as target:
+            await wait_for_server(target, destination)
             mirror = Mirror(
                 source,
                 target,
@@ -119,7 +120,7 @@ def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any)
             system_keys.check_remainder(bool(mirror.count or flags["rev"]))
 
     try:
-        with_client(settings, run)
+        with_client(settings, run, long_running=True)
     except MigrationFailed as error:
         raise CommandFailed(str(error)) from None
 

@@ -61,17 +61,18 @@ def top(settings: Settings, once: bool) -> None:
     line. Otherwise, if stdout is not a terminal, the page is printed once.
     """
     form = output_format(settings)
+    is_single_page = once or (form != "json" and not sys.stdout.isatty())
 
     async def show(client: aio.Client) -> None:
-        if form == "json" and not once:
-            await _print_lines(client)
-        elif once or form == "json" or not sys.stdout.isatty():
+        if is_single_page:
             page = await _measure(client)
             click.echo(json.dumps(page.as_json(), ensure_ascii=False)) if form == "json" else print_page(page)
+        elif form == "json":
+            await _print_lines(client)
         else:
             await _show_live(client)
 
-    with_client(settings, show)
+    with_client(settings, show, long_running=not is_single_page, needs_leader=False)
 
 
 async def _measure(client: aio.Client) -> Page:

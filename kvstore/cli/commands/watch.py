@@ -65,7 +65,12 @@ def watch(settings: Settings, /, **flags: Any) -> None:
     if flags["interactive"]:
         printer = settings.printer()
 
-        with_client(settings, lambda client: Session(client, printer, watch).run())
+        with_client(
+            settings,
+            lambda client: Session(client, printer, watch).run(),
+            long_running=True,
+            needs_leader=False,
+        )
         return
     watched_range(flags["arguments"], flags["prefix"], os.environ)
     printer = settings.printer()
@@ -79,7 +84,7 @@ def watch(settings: Settings, /, **flags: Any) -> None:
             raise CommandFailed(None)  # as after a write to the closed pipe
         raise CommandFailed("watch is canceled by the server", INTERRUPTED)
 
-    with_client(settings, run)
+    with_client(settings, run, long_running=True, needs_leader=False)
 
 
 def _reader_exit() -> asyncio.Event:

@@ -46,7 +46,8 @@ def common_flags() -> list[click.Option]:
         ),
         common(
             "--command-timeout",
-            "Time limit for a short command, and for waiting until the server has started.  [default: 5s]",
+            "Time limit for a short command, and for waiting until the server has started.  "
+            "[default: 5s; long-running commands wait without a limit]",
             type=DURATION,
         ),
         common("--dial-timeout", "Time limit for one attempt to connect.  [default: 2s]", type=DURATION),

@@ -68,10 +68,14 @@ class Settings:
     """The flag or environment variable that gave each setting, by parameter name."""
 
     @property
+    def given_timeout_s(self) -> float | None:
+        """The value of --command-timeout or of its environment variable, or None if the user gave neither."""
+        return self.command_timeout_s if "command_timeout" in self.sources else None
+
+    @property
     def maintenance_timeout_s(self) -> float:
         """The seconds to wait for work on the whole database, for which the default command timeout is too short."""
-        is_default = self.command_timeout_s == Settings().command_timeout_s
-        return DEFRAG_TIMEOUT_S if is_default else self.command_timeout_s
+        return DEFRAG_TIMEOUT_S if self.given_timeout_s is None else self.given_timeout_s
 
     def given(self) -> dict[str, str]:
         """Returns the settings that came from a flag or an environment variable, limited to those that a context can

@@ -258,8 +258,8 @@ def test_mirrored_keys_with_a_ttl_expire_unless_the_next_mirror_renews_them(endp
     assert kvctl(endpoint, "get", "from/", "--prefix", "--keys-only").split() == ["from/b"]
 
 
-def test_a_mirror_to_an_unreachable_destination_fails_immediately(endpoint):
-    result = run_ours(Side(endpoint, (), b"\0none"), ["make-mirror", "127.0.0.1:1"])
+def test_a_mirror_to_an_unreachable_destination_fails_at_the_time_limit(endpoint):
+    result = run_ours(Side(endpoint, (), b"\0none"), ["make-mirror", "127.0.0.1:1", "--command-timeout=1s"])
     assert result.status == 1
     assert result.stderr.startswith(b"Error: cannot reach 127.0.0.1:1")
 

@@ -12,7 +12,8 @@ import pytest
 from kvstore.cli.tethered.guardian import KILL_AFTER_S
 from kvstore.client.sync import Client
 from tests.support.programs import run_kvctl
-from tools.launcher.cluster import running_cluster
+from tools.launcher.cluster import new_member, running_cluster
+from tools.launcher.process import Process
 from tools.launcher.programs import KVCTL, clean_environment
 from tools.launcher.waiting import wait_for
 
@@ -235,3 +236,27 @@ def test_the_wait_can_be_limited(lock, endpoints, request):
         output, error = other.communicate(timeout=20)
         assert (other.returncode, output) == (75, "") and "is held by another client" in error
     assert len(run_kvctl([endpoints, "get", request.node.name, "--prefix", "--keys-only"])[1].split()) == 1
+
+
+def test_commands_wait_for_a_store_that_starts_later(tmp_path):
+    member = new_member("late", tmp_path)
+    with contextlib.ExitStack() as stack:
+
+        def start(name, *arguments, prefix=()):
+            command = [*prefix, *KVCTL, f"--endpoints={member.endpoint}", *arguments]
+            process = Process(name, "", command, tmp_path / name)
+            process.start()
+            stack.callback(process.close)
+            return process
+
+        locker = start("locker", "lock", "job", "--", "echo", "acquired")
+        # A script's background jobs inherit an ignored SIGINT.
+        stopped = start("stopped", "lock", "job", prefix=("sh", "-c", 'trap "" INT; exec "$@"', "sh"))
+        for process in (locker, stopped):
+            process.wait_output("; retrying")
+        stopped.signal(signal.SIGINT)
+        assert stopped.wait_exit() == 1
+        member.start()
+        stack.callback(member.close)
+        assert locker.wait_exit() == 0
+        assert locker.lines[1:] == ["acquired"]

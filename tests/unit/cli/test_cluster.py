@@ -28,7 +28,7 @@ async def test_a_silent_server_does_not_delay_the_output_for_others(command):
     assert line.startswith(healthy_server.endpoint)
 
 
-@pytest.mark.parametrize(("flags", "is_long"), [((), True), (("--command-timeout=2s",), False)])
+@pytest.mark.parametrize(("flags", "is_long"), [((), True), (("--command-timeout=5s",), False)])
 async def test_a_physical_compaction_may_outlast_the_default_timeout(flags, is_long):
     timeouts_s = {}
 

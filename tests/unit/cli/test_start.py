@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.cli import main
 from kvstore.cli.options import Settings
-from kvstore.cli.run import _reach, _report_background_error
+from kvstore.cli.run import _report_background_error, reach
 from tests.unit.client.server import Peer, serving
 from tools.launcher.waiting import until
 
@@ -109,7 +109,7 @@ async def test_interrupt_while_the_server_starts_leaves_no_error():
     async with serving(Peer.until_gone) as server:
         settings = Settings(endpoints=(server.endpoint,))
         async with settings.client() as client:
-            connect_task = asyncio.ensure_future(_reach(client, settings))
+            connect_task = asyncio.ensure_future(reach(client, settings))
             await until(lambda: server.connections)
             connect_task.cancel()
             await asyncio.wait((connect_task,))

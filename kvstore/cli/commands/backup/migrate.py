@@ -84,7 +84,7 @@ def migrate(settings: Settings, /, arguments: tuple[str, ...], source: str, **fl
 def _migrate_live(settings: Settings, source: str, flags: dict[str, Any]) -> None:
     from kvstore.backup.journal import BadJournal
     from kvstore.backup.migration_stores import MigrationFailed
-    from kvstore.cli.run import with_client
+    from kvstore.cli.run import wait_for_server, with_client
 
     from_settings = replace(
         settings,
@@ -99,10 +99,12 @@ def _migrate_live(settings: Settings, source: str, flags: dict[str, Any]) -> Non
 
     async def connect_and_migrate(target: Client) -> bool:
         async with from_settings.client() as client:
+            if flags["follow"] or settings.given_timeout_s is not None:
+                await wait_for_server(client, from_settings)
             return await _migrate(client, target, flags)
 
     try:
-        is_equal = with_client(settings, connect_and_migrate)
+        is_equal = with_client(settings, connect_and_migrate, long_running=flags["follow"])
     except (MigrationFailed, BadJournal) as error:
         raise CommandFailed(str(error)) from None
     except (asyncio.CancelledError, KeyboardInterrupt):

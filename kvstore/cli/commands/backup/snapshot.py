@@ -16,7 +16,7 @@ from kvstore.cli.failures import INTERRUPTED, CommandFailed, bad_arguments
 from kvstore.cli.lazy import etcd_files, restoring
 from kvstore.cli.options import CommandGroup, Settings, all_of, flag, switch, takes
 from kvstore.cli.progress import Advance, progress
-from kvstore.cli.run import with_client, write
+from kvstore.cli.run import reach, with_client, write
 from kvstore.cli.signals import interruptible
 from kvstore.cli.text import human_bytes
 from kvstore.client.endpoints import Endpoint
@@ -130,16 +130,18 @@ def _save(settings: Settings, path: str, data_dir: str | None, wal_dir: str) -> 
         return
 
     async def download(client: aio.Client) -> None:
-        limit_s = settings.command_timeout_s
+        limit_s = settings.given_timeout_s
+        deadline = None if limit_s is None else asyncio.get_running_loop().time() + limit_s
+        await reach(client, settings)
         try:
-            async with asyncio.timeout(None if limit_s == Settings().command_timeout_s else limit_s):
+            async with asyncio.timeout_at(deadline):
                 with progress() as advance:
                     await _receive(client, path, advance)
         except TimeoutError:
             raise CommandFailed(f"no snapshot within {limit_s:g} s", INTERRUPTED) from None
 
     try:
-        with_client(settings, download)
+        with_client(settings, download, waits=False)
     except OSError as error:
         raise CommandFailed(f"{path}: {error.strerror}", INTERRUPTED) from None
     except CommandFailed as failure:

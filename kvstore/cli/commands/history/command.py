@@ -152,7 +152,7 @@ def log(
             await _follow(client, scope, request, authors, show)
 
     try:
-        with_client(settings, run)
+        with_client(settings, run, long_running=follow)
     except CommandFailed as failure:
         if not may_be_login:
             raise

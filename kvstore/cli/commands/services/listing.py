@@ -74,7 +74,7 @@ def watch(settings: Settings, root: bytes, tag: str) -> None:
         else:
             await follow_with_routes(client, root, Changes(form, tag).show)
 
-    with_client(settings, watch_until_stopped)
+    with_client(settings, watch_until_stopped, long_running=True)
 
 
 async def _follow_table(client: aio.Client, root: bytes, tag: str) -> None:

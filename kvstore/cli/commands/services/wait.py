@@ -86,7 +86,7 @@ def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, t
             return False
         return True
 
-    is_ready = with_client(settings, wait_until_ready, anyway=True)
+    is_ready = with_client(settings, wait_until_ready, waits=False)
     if not is_ready and (waiter.outage or not waiter.has_listed):
         raise CommandFailed(
             f"after {timeout:g} s the state of the {subject} is unknown: no contact with the store at "

@@ -123,7 +123,7 @@ async def _ask_store(settings: Settings, directory: str, facts: Facts) -> None:
         settings = replace(
             settings, certs_dir=os.path.join(clients, "proxy"), endpoints=(*settings.endpoints,)
         )
-    timeout_s = settings.command_timeout_s if "command_timeout" in settings.sources else status.TIMEOUT_S
+    timeout_s = status.TIMEOUT_S if settings.given_timeout_s is None else settings.given_timeout_s
     effect, facts.is_outdated = "cannot read the sites from the store", True
     try:
         async with asyncio.timeout(timeout_s), settings.client() as client:
