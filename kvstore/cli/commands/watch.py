@@ -139,7 +139,8 @@ def event_environments(batch: aio.WatchBatch) -> list[dict[str, str]]:
     """Returns the environment variables of COMMAND for each event."""
     return [
         {
-            "ETCD_WATCH_REVISION": str(batch.header.revision),
+            # etcdctl passes the header's revision, but one response can hold the events of several revisions.
+            "ETCD_WATCH_REVISION": str(event.kv.mod_revision),
             "ETCD_WATCH_EVENT_TYPE": quote(event.type),
             "ETCD_WATCH_KEY": quote(event.kv.key),
             "ETCD_WATCH_VALUE": quote(event.kv.value),

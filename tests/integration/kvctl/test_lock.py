@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.tethered.guardian import KILL_AFTER_S
+from kvstore.client import Op
 from kvstore.client.sync import Client
 from tests.support.programs import run_kvctl
 from tools.launcher.cluster import new_member, running_cluster
@@ -260,3 +261,15 @@ def test_commands_wait_for_a_store_that_starts_later(tmp_path):
         stack.callback(member.close)
         assert locker.wait_exit() == 0
         assert locker.lines[1:] == ["acquired"]
+
+
+def test_the_command_of_a_watch_gets_the_revision_of_each_event(endpoints, tmp_path):
+    with Client(endpoints.partition("=")[2]) as client:
+        first = client.put("events/a", "1").revision
+        client.txn([], [Op.put("events/b", "1"), Op.put("events/c", "1")])
+        client.delete("events/a")
+        client.put("events/end", "1")
+    script = f'echo $ETCD_WATCH_REVISION >>{tmp_path}/revisions; [ "$ETCD_WATCH_KEY" != \'"events/end"\' ]'
+    command = [*KVCTL, endpoints, "watch", "events/", "--prefix", f"--rev={first}", "--", "sh", "-c", script]
+    subprocess.run(command, env=clean_environment(), capture_output=True, timeout=60, check=False)
+    assert [int(word) - first for word in (tmp_path / "revisions").read_text().split()] == [0, 1, 1, 2, 3]
