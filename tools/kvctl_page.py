@@ -138,7 +138,7 @@ time. A script can therefore run a command immediately after `kvstore &`.
 Long-running commands print one notice and keep waiting for a server and its leader, unless you set \
 `--command-timeout` or `lock --wait`. These are `watch`, `lock`, `elect`, `lease keep-alive`, `make-mirror`, \
 `migrate --follow`, `log --follow`, `services watch` and `top`. `lock --wait 0` is a short command. \
-A TLS mismatch is always reported immediately.
+A TLS mismatch or a failed login ends the wait immediately.
 
 ## Exit status
 

@@ -141,24 +141,35 @@ async def wait_for_server(
         limit_s = min(limit_s, settings.given_timeout_s)
     clock = asyncio.get_running_loop().time
     deadline, is_first = clock() + limit_s, True
+    first_attempt_s = max(
+        NOTICE_AFTER_S, settings.dial_timeout_s
+    )  # A slow connection is no reason for a notice.
     while True:
         try:
             # A later call tries the current endpoints once. A slower attempt continues, and the next call uses it.
-            await client.caller.reach(min(limit_s, NOTICE_AFTER_S) if is_first else REACH_PAUSE_S)
-            if needs_leader:
-                await client.caller.read(methods.MEMBER_LIST, pb.MemberListRequest(linearizable=True))
+            await client.caller.reach(min(limit_s, first_attempt_s) if is_first else REACH_PAUSE_S)
+            # The command's own first request waits for a leader for the last period. A gRPC proxy forwards this RPC.
+            if needs_leader and deadline - clock() > settings.command_timeout_s:
+                await client.caller.read(methods.LEASE_TIME_TO_LIVE, pb.LeaseTimeToLiveRequest())
             return
         except aio.ClientError as error:
-            if error.message == WRONG_LOGIN or (isinstance(error, aio.Unreachable) and error.by_tls):
+            if _is_permanent(error):
                 raise
             if not error.elsewhere:
                 return  # The server works, and may reject only this request.
-            if limit_s <= NOTICE_AFTER_S or clock() >= deadline:
+            if limit_s <= first_attempt_s or clock() >= deadline:
                 raise
             if is_first:
                 click.echo(f"{explain(error, settings)}; retrying", err=True)
         is_first = False
         await asyncio.sleep(min(RECONNECT_PAUSE_S, deadline - clock()))
+
+
+def _is_permanent(error: aio.ClientError) -> bool:
+    """Returns whether the error is a TLS mismatch, a failed login, or the rejection of an etcd learner."""
+    if isinstance(error, aio.Unreachable):
+        return error.by_tls
+    return "authentication failed" in error.message or "not supported for learner" in error.message
 
 
 async def reach(client: aio.Client, settings: Settings) -> None:

@@ -1,11 +1,13 @@
 """How long each kind of command waits for its first connection."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
 from kvstore.cli import run
 from kvstore.client import NoLeader, PermissionDenied, Unreachable
+from kvstore.client.errors import ConnectionLost
 from kvstore.client.recipes.leased import Leased
 from kvstore.client.rpc.caller import Caller
 from tests.support.programs import run_kvctl
@@ -88,6 +90,25 @@ def test_a_long_running_command_obeys_a_given_limit(line, monkeypatch):
     monkeypatch.setattr(run, "NOTICE_AFTER_S", 0.001)
     status, _, err = kvctl(line, ETCDCTL_COMMAND_TIMEOUT="20ms")
     assert status and err.count(b"; retrying") <= 1 and f"Error: cannot reach {ABSENT}".encode() in err
+
+
+@pytest.mark.parametrize("line", ["lock l --command-timeout 5s", "lock l --wait 5"])
+def test_a_limit_is_not_spent_twice_on_waiting_for_a_leader(line, monkeypatch):
+    monkeypatch.setattr(Caller, "reach", AsyncMock())
+    monkeypatch.setattr(Caller, "read", read := AsyncMock(side_effect=NoLeader("no leader")))
+    monkeypatch.setattr(Leased, "acquire", AsyncMock(side_effect=NoLeader("no leader")))
+    assert kvctl(line)[0] == 1 and not read.called
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["auth: authentication failed, password was given for no password user", "rpc not supported for learner"],
+)
+def test_a_permanent_error_ends_the_wait(text, monkeypatch):
+    monkeypatch.setattr(Caller, "reach", AsyncMock())
+    monkeypatch.setattr(Caller, "read", AsyncMock(side_effect=[ConnectionLost(text), StillWaiting]))
+    status, _, err = kvctl("lock l")
+    assert status == 1 and text.encode() in err
 
 
 def test_a_lock_does_not_report_an_absent_server_as_a_busy_lock(limits_s):
