@@ -54,9 +54,9 @@ class Watch(ProcessBound):
     Entering the watch's block starts the watch, so it delivers every change that is made inside the block. Errors are
     raised by the first read, never on entry. If the store is unreachable, or does not confirm the watch within 2
     seconds, the block is entered anyway, and the watch starts in the background as soon as it can. The client's
-    reads and writes then let the watch start first: once connected, they wait for it for up to 2 seconds or half of
-    their remaining time. Call `created()` to wait without a limit. A watch with a `start_revision` already has its
-    starting point, and connects when it is first read.
+    writes and linearizable reads then let the watch start first: once connected, they wait for it for up to 2 seconds
+    or half of their remaining time. Call `created()` to wait without a limit. A watch with a `start_revision` already
+    has its starting point, and connects when it is first read.
 
     The watch reconnects automatically, also in a forked process. While no member can serve it, it keeps retrying, and
     logs a warning after the client's `timeout_s`. `Compacted`, `StoreReplaced` and other permanent errors are raised.

@@ -80,7 +80,8 @@ class StartingWatch:
 
     A watch begins at the revision of its confirmation. After an outage, it would miss a write that reaches the store
     first, or a change just after such a read. A request that reads or changes keys therefore waits for the confirmation
-    once it has a connection. Logins and lease renewals never wait.
+    once it has a connection. Logins and lease renewals never wait. Neither do serializable reads, which must stay fast
+    during an outage in which no watch can be confirmed.
 
     The store may serve requests and still not confirm a watch, so the wait is limited. A request keeps half of its
     time, and all requests together wait at most WATCH_HOLD_S for a watch. Only a further outage restarts that period.
@@ -89,7 +90,7 @@ class StartingWatch:
     def __init__(self) -> None:
         self.is_over = asyncio.Event()  # set when the watch is confirmed, rejected or canceled
         self.should_retry = asyncio.Event()  # set when the watch should skip its backoff
-        self._hold_until: dict[bool, float] = {}  # event-loop times, by whether the request needs a leader
+        self._hold_until: float | None = None  # on the event loop's clock
 
     async def pause(self, seconds: float | None) -> None:
         """Sleeps between two attempts of the watch, but only until a request waits for it."""
@@ -99,23 +100,22 @@ class StartingWatch:
         self.should_retry.clear()
 
     def restart_hold(self) -> None:
-        """Called when a request has failed as well, which shows that the fault is not the watch's. Requests that need
-        no leader are not held up again, because they succeed during an outage in which no watch can be confirmed."""
-        self._hold_until.pop(True, None)
+        """Called when a request has failed as well, which shows that the fault is not the watch's."""
+        self._hold_until = None
 
-    def hold(self, now: float, *, needs_leader: bool) -> float:
+    def hold(self, now: float) -> float:
         """Returns the time until which a request should wait, and makes the watch retry if that time is still ahead."""
-        until = self._hold_until.setdefault(needs_leader, now + WATCH_HOLD_S)
+        until = self._hold_until = self._hold_until or now + WATCH_HOLD_S
         if until > now:
             self.should_retry.set()
         return until
 
 
-async def _wait_for_watches(watches: set[StartingWatch], deadline: float, *, needs_leader: bool) -> None:
+async def _wait_for_watches(watches: set[StartingWatch], deadline: float) -> None:
     """Waits for the watches on behalf of a request that must finish by `deadline`, a time on the event loop's clock."""
     now = asyncio.get_running_loop().time()
     halfway = (now + deadline) / 2
-    holds = [(watch, min(halfway, watch.hold(now, needs_leader=needs_leader))) for watch in watches]
+    holds = [(watch, min(halfway, watch.hold(now))) for watch in watches]
     for watch, until in holds:
         if until > now:
             with contextlib.suppress(TimeoutError):
@@ -360,8 +360,8 @@ class Caller:
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
         await self.connect(endpoint, timeout_s)
-        if self.starting_watches and question.method.path in _KEY_PATHS:
-            await _wait_for_watches(self.starting_watches, deadline, needs_leader=question.leader)
+        if self.starting_watches and question.leader and question.method.path in _KEY_PATHS:
+            await _wait_for_watches(self.starting_watches, deadline)
         token = self.token
         try:
             return await self._send(endpoint, question, deadline)

@@ -129,7 +129,7 @@ def test_etcdctl_works_with_three_kvstore_members(release):
 
         member_rows = sorted(line.split(b", ")[1:3] for line in lines("member list"))
         assert member_rows == [[b"started", b"m%d" % number] for number in (1, 2, 3)]
-        assert [line.split(b", ")[2][:4] for line in lines("endpoint status")] == [b"3.5."] * 3
+        assert [line.split(b", ")[2][:4] for line in lines("endpoint status")] == [b"3.7."] * 3
         assert (
             sum(b"is healthy: successfully committed proposal" in line for line in lines("endpoint health"))
             == 3

@@ -266,7 +266,7 @@ def test_version(servers):
     for cluster in servers:
         status, body = get(cluster, "/version")
         assert status == 200
-        assert body["etcdserver"].startswith("3.5.") and body["etcdcluster"] == "3.5.0"
+        assert body["etcdserver"].startswith(("3.5.", "3.7.")) and body["etcdcluster"] == "3.5.0"
 
 
 @pytest.mark.slow

@@ -172,7 +172,7 @@ def test_corrupt_log_prevents_the_start_and_the_database_can_be_saved(tmp_path):
 def test_etcds_version_lines_and_help():
     version = run_kvstore("--version")
     assert version.returncode == 0
-    assert version.stdout.startswith("etcd Version: 3.5.")
+    assert version.stdout.startswith("etcd Version: 3.7.")
     names = [line.partition(":")[0] for line in version.stdout.splitlines()]
     assert names == ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]
     usage = run_kvstore("--help")

@@ -119,6 +119,6 @@ def test_stop_signals(stop_signal, has_command, has_terminal, stops):
 async def test_a_command_that_exits_successfully_gets_a_hint_about_daemonizing(status, is_hinted):
     shutdown = Shutdown(None, has_terminal=False)
     exited = asyncio.get_running_loop().create_future()
-    shutdown.watch(SimpleNamespace(exited=exited))
+    shutdown.watch(SimpleNamespace(exited=exited, killed_by=None))
     exited.set_result(status)
     assert ("start it in the foreground" in await shutdown.reason) == is_hinted
