@@ -206,9 +206,6 @@ class Watch(ProcessBound):
             pending.is_over.set()
             pending.should_retry.set()  # _start() may be waiting for a request.
 
-    async def _sleep(self, seconds: float) -> None:
-        await (asyncio.sleep(seconds) if self._pending is None else self._pending.pause(seconds))
-
     def _let_enter(self) -> None:
         if self._may_enter is not None:
             self._may_enter.set()
@@ -320,7 +317,7 @@ class Watch(ProcessBound):
         """Backs off if members keep dropping the stream. The first attempt on each endpoint is not delayed."""
         excess_count = self._unconfirmed_count - len(self._caller.choice.endpoints)
         if excess_count >= 0:
-            await self._sleep(delay_s(PAUSE_FIRST_S, PAUSE_LONGEST_S, excess_count))
+            await asyncio.sleep(delay_s(PAUSE_FIRST_S, PAUSE_LONGEST_S, excess_count))
 
     async def _open(self) -> WatchStream:
         """Opens a stream to the first endpoint that accepts it, and sends the create request. Retries indefinitely,
@@ -352,7 +349,12 @@ class Watch(ProcessBound):
             if isinstance(reason, Unreachable):
                 self._let_enter()
             self._warn_if_disconnected(reason)
-            await self._sleep(backoff.next_s())
+            # A request's connection shows only that the store is reachable. Early retries for other reasons, such as a
+            # missing leader, would flood the member.
+            if self._pending is not None and isinstance(reason, Unreachable):
+                await self._pending.pause(backoff.next_s())
+            else:
+                await asyncio.sleep(backoff.next_s())
 
         return await reconnecting(caller, create, pause, is_final=lambda error: not error.elsewhere)
 
