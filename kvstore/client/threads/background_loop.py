@@ -11,7 +11,8 @@ canceled. If it had already finished, its result is undone, for example by relea
 hold a resource without knowing it.
 
 The loop and its lookup threads import nothing after a call has returned. The application may fork at that point, and
-its child could never finish an import that another thread had begun.
+its child could never finish an import that another thread had begun. For the same reason, a fork waits until
+the loop is between two callbacks: a lock that OpenSSL holds during a handshake would stay locked in the child.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import asyncio
 import atexit
 import contextlib
 import importlib
+import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Generic, TypeVar
@@ -33,6 +35,8 @@ T = TypeVar("T")
 Undo = Callable[[T], Awaitable[object]]
 
 END_TIMEOUT_S = 1.0
+FORK_PAUSE_MAX_S = 1.0
+"""The most seconds for which a fork and the loop wait for each other. A callback may need the forking thread."""
 _NEEDED_LATER = (
     "encodings.idna",  # for host names
     "kvstore.transport.tls.der",
@@ -93,10 +97,37 @@ _inherited: list[object] = []
 def _forget() -> None:
     global _loop, _thread, _lock
     _inherited.append(_loop)
+    vars(_fork).clear()
     _loop, _thread, _lock = None, None, threading.Lock()
 
 
+_fork = threading.local()
+
+
+def _pause_for_fork() -> None:
+    """Waits until the loop has finished its current callback, and keeps it there until _resume_after_fork()."""
+    forks.notice()
+    if _loop is None or _thread is None or not _thread.is_alive() or _thread is threading.current_thread():
+        return
+    is_paused, is_forked = threading.Event(), threading.Event()
+    _fork.is_over = is_forked
+
+    def pause() -> None:
+        is_paused.set()
+        is_forked.wait(FORK_PAUSE_MAX_S)
+
+    _loop.call_soon_threadsafe(pause)
+    is_paused.wait(FORK_PAUSE_MAX_S)
+
+
+def _resume_after_fork() -> None:
+    if (is_forked := vars(_fork).pop("is_over", None)) is not None:
+        is_forked.set()
+
+
 forks.in_child(_forget)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_pause_for_fork, after_in_parent=_resume_after_fork)
 
 
 def _signal() -> threading.Lock | greenlets.Signal:

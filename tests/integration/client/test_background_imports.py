@@ -1,4 +1,4 @@
-"""The client's background threads import nothing after a call has returned, because the application may then fork."""
+"""An application may fork after any call, so the background threads must then hold no import or lock."""
 
 import contextlib
 import subprocess
@@ -84,3 +84,26 @@ def test_background_threads_import_nothing(store, how):
     command = [sys.executable, "-c", PROGRAM, how, *store]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (result.returncode, result.stdout) == (0, ""), result.stderr
+
+
+def test_a_fork_waits_until_the_background_loop_is_between_callbacks():
+    """A callback may hold a lock of OpenSSL, which the child could never acquire."""
+    script = """
+import os, threading, time
+from kvstore.client.threads import background_loop
+background_loop.FORK_PAUSE_MAX_S = 600
+lock, has_begun = threading.Lock(), threading.Event()
+def handshake():
+    with lock:
+        has_begun.set()
+        time.sleep(0.2)
+background_loop.loop().call_soon_threadsafe(handshake)
+has_begun.wait()
+if not (pid := os.fork()):
+    os._exit(lock.locked() or background_loop.call(int))
+print(os.waitpid(pid, 0)[1], background_loop.call(str, "resumed"))
+"""
+    output = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True
+    )
+    assert output.stdout == "0 resumed\n"
