@@ -84,9 +84,7 @@ class ProcessGroup:
         self._servers: dict[int, set[int]] = {}  # the inodes of the listening sockets, by process
         self._maybe_signaled: set[int] = set()
         self._maybe_signaled_workers: set[int] = set()  # on weaker evidence, which does not delay a server
-        self._leader_targets: set[int] = (
-            set()
-        )  # the processes to which the command may forward its stop signal
+        self._leader_targets: set[int] = set()  # to which the command may forward its stop signal
         self._is_leader_shell = False
 
     def signal(self, number: int) -> bool:
