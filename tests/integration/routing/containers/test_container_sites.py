@@ -188,9 +188,14 @@ async def test_slowness_removes_an_instance_only_while_another_one_serves(host):
     await host.until_served({"a.example": "b"})
     since_ms = (await host.instances())["b"].since_ms
     host.hung.add("b")
-    await host.until_served({"a.example": "a b"})
-    last = (await host.instances())["b"]
-    assert (last.answer, last.since_ms) == ("the check timed out", since_ms)
+    await asyncio.sleep(2)  # several checks of each instance
+
+    async def slow_instance():
+        instance = (await host.instances())["b"]
+        return instance if instance.answer == "the check timed out" else None
+
+    assert (await until(slow_instance)).since_ms == since_ms
+    await host.until_served({"a.example": "b"})  # The other instance has not responded since its withdrawal.
 
 
 async def test_a_slow_instance_stays_ready_when_the_announcer_restarts(host):
