@@ -116,7 +116,8 @@ def test_stop_on_loss_stops_the_command_and_its_children(endpoint, start, ignore
 
 @pytest.mark.parametrize("flags", [(), ("--stop-on-loss",)])
 def test_sigterm_is_passed_on_to_the_command(endpoint, start, flags):
-    script = "trap 'exit 9' TERM; echo on; read go"
+    # dash would not run the trap during a `read` that begins just after the signal has arrived.
+    script = "trap 'exit 9' TERM; echo on; while :; do sleep 0.1; done"
     runner = start("kvctl", "lock", "brief", *flags, "--", "sh", "-c", script, stdin=subprocess.PIPE)
     assert runner.stdout.readline() == "on\n"
     runner.send_signal(signal.SIGTERM)
