@@ -193,11 +193,8 @@ class Announcer:
         """See CheckLoop.failure."""
         return self._check_loop.failure if self._check_loop is not None else None
 
-    async def run(
-        self, on_child: Callable[[Child], None] = lambda child: None, stdin: int | None = None
-    ) -> int:
-        """Runs until shutdown and returns the exit status. `on_child` is called once the command has started. `stdin`
-        is the command's standard input; if None, it is inherited."""
+    async def run(self, on_child: Callable[[Child], None] = lambda child: None) -> int:
+        """Runs until shutdown and returns the exit status. `on_child` is called once the command has started."""
         plan, manager = self._plan, self._manager
         with contextlib.closing(self._new_probe()) as probe:
             child = None
@@ -206,7 +203,7 @@ class Announcer:
                 if self._shutdown.reason.done():
                     return 0
                 # Start the command first, so that it boots while the client is imported and connects.
-                child = self._start_command(probe, stdin)
+                child = self._start_command(probe)
                 on_child(child)
             watchdog_task = None
             if plan.check != "notify":  # with "notify" the command's own messages are forwarded
@@ -220,7 +217,7 @@ class Announcer:
     def _new_probe(self) -> Probe:
         return _make_probe(self._plan, self._host, self._children, self._manager)
 
-    def _start_command(self, probe: Probe, stdin: int | None) -> Child:
+    def _start_command(self, probe: Probe, stdin: int | None = None) -> Child:
         """Starts the command, whose exit then requests a shutdown. Raises CommandNotStarted."""
         plan, environment = self._plan, self._manager.command_environment()
         if plan.directory is not None:
