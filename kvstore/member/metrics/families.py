@@ -22,7 +22,7 @@ from kvstore.shared.instance import State
 from kvstore.shared.meters import DISK_SECONDS, REQUEST_SECONDS, Histogram, doubling
 from kvstore.shared.proto_pool import POOL
 from kvstore.transport.wire.call_metrics import HANDLING_SECONDS, CallCounts
-from kvstore.version import CLUSTER_VERSION
+from kvstore.version import CLUSTER_VERSION, ETCD_VERSION
 
 if TYPE_CHECKING:
     from kvstore.member.api.host_conditions import Hosts
@@ -158,7 +158,9 @@ def _identity(reading: Reading) -> Iterator[Lines]:
     import platform
 
     yield _family("etcd_cluster_version", [([CLUSTER_VERSION.rpartition(".")[0]], 1)])
-    yield _family("etcd_server_version", [([reading.sources.context.config.reported_etcd_version], 1)])
+    # A running member of an earlier release may load this module after an upgrade, and lacks the setting.
+    version = getattr(reading.sources.context.config, "reported_etcd_version", ETCD_VERSION)
+    yield _family("etcd_server_version", [([version], 1)])
     yield _family("etcd_server_id", [([f"{reading.sources.context.member_id:x}"], 1)])
     yield _family("etcd_server_go_version", [([f"python{platform.python_version()}"], 1)])
 
