@@ -21,7 +21,8 @@ STORED_ANSWERS = {
     Condition.RATE_LIMITED: "the check is rate-limited",
     Condition.FLAPPING: "the check is flapping",
 }
-"""The `answer` of a ready instance that is not healthy. Announcers of other versions compare these texts."""
+"""The `answer` of a ready instance that is not healthy. These texts are part of the stored format, because announcers
+of other releases compare them. The console has a copy, IMPAIRMENTS in member/console/files/services.js."""
 _CONDITIONS = {answer: condition for condition, answer in STORED_ANSWERS.items()}
 
 

@@ -12,7 +12,8 @@ from kvstore.shared.instance import Instance
 
 WITHDRAW_TIMEOUT_S: Final = 1.0
 LINGERING: Final = "the announcer has stopped; waiting for its successor"
-"""The `answer` of an instance that its announcer has left in the store."""
+"""The `answer` of an instance that its announcer has left in the store. This text is part of the stored format,
+because the next announcer, which may be of another release, compares it."""
 
 log = logging.getLogger(__name__)
 

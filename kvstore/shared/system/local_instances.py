@@ -16,7 +16,8 @@ VARIABLE = "_KVSTORE_LOCAL_INSTANCES"
 """The environment variable with the descriptor of a part's end of the channel."""
 DATAGRAM_BYTES_MAX = 1 << 17
 WITHDRAWN = "withdrawn by this host's announcer"
-"""The `answer` of a draining instance that stands for a withdrawal, and not for an operator's drain."""
+"""The `answer` of a draining instance that stands for a withdrawal, and not for an operator's drain. This text
+is part of the stored format, because the proxy, which may be of another release, compares it."""
 
 
 def create() -> tuple[int, int]:

@@ -14,6 +14,9 @@ const PAST = 5000; // revisions that are searched for changes when the page is o
 const ORDER = ["unreadable", "unknown", "failed", "held", "starting", "draining", "absent", "ready", "gone"];
 const FILTERS = { all: "All", unready: "Not ready", drained: "Draining" };
 const DRAINS = { "until I end it": 0, "for 10 minutes": 600, "for 1 hour": 3600, "for 1 day": 86400 };
+// The last instance stays ready with these results. They are part of the stored format, and a copy of STORED_ANSWERS in
+// services/readiness/condition.py.
+const IMPAIRMENTS = ["the check timed out", "the check is rate-limited", "the check is flapping"];
 
 export function mount(element, context) {
   const { store, overview } = context;
@@ -268,9 +271,7 @@ export function mount(element, context) {
 
   /** Announcers store a result only when it changes, so a ready instance's stored result may be days old. */
   function checkCell(one) {
-    // The last instance stays ready with these results (services/readiness/condition.py).
-    const impairments = ["the check timed out", "the check is rate-limited", "the check is flapping"];
-    const isImpaired = impairments.includes(one.answer);
+    const isImpaired = IMPAIRMENTS.includes(one.answer);
     const isPassing = one.reported === "ready" && one.check && !isImpaired;
     const result = one.reported === "gone" ? "" : isPassing ? "passing" : one.problem || one.answer;
     return h(
