@@ -1,4 +1,4 @@
-"""In a large service, an instance finds any replacement, and reads a bounded number of keys for each check."""
+"""An instance finds any usable replacement. In a large service, it reads a bounded number of keys for each check."""
 
 import asyncio
 import contextlib
@@ -61,6 +61,15 @@ async def test_exactly_the_usable_better_instances_are_found_wherever_they_are(e
             assert await finds_replacement(siblings)
             assert await siblings.can_replace(Condition.SLOW), "the replacement is remembered"
             await put(client, other)
+
+
+async def test_slow_instance_does_not_yield_to_its_only_sibling_while_that_has_weight_0(env, client):
+    own, other = slow_instances(env, 2)
+    await put(client, own, replace(other, answer="", weight=0))
+    with contextlib.closing(Siblings(client, lambda: own)) as siblings:
+        assert not await siblings.can_replace(Condition.SLOW)
+        await put(client, replace(other, answer="", weight=1))
+        await until(lambda: siblings.can_replace(Condition.SLOW))
 
 
 async def test_brief_faults_continue_the_search(env, client):
