@@ -275,7 +275,7 @@ async def test_malformed_body_is_refused():
         bodies[-1] = await request.read()
         return web.Response()
 
-    async with local_proxy(upload, timeouts=Timeouts(read_s=0.2)) as local:
+    async with local_proxy(upload) as local:
         reader, writer = await local.connect()
         writer.write(HEAD + b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n")
 
@@ -283,7 +283,7 @@ async def test_malformed_body_is_refused():
         writer.write(b"xyz\r\n" + SMUGGLED)
         response = await asyncio.wait_for(reader.read(), 10)
         writer.close()
-        assert set(re.findall(rb"HTTP/1\.\d (\d+)", response)) <= {b"400", b"408"}, response
+        assert re.findall(rb"HTTP/1\.\d (\d+)", response) == [b"400"], response
         assert bodies == [None]
 
 
