@@ -8,6 +8,7 @@ import pytest
 from kvstore.client import Event, KeyValue, WatchBatch
 from kvstore.client.errors import Compacted, InvalidAuthToken, StoreReplaced, WatchCanceled
 from kvstore.client.watch_state import WatchState
+from kvstore.member.api.services.watch import WATCHES_PER_STREAM_MAX
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse
 from kvstore.relay import range_reads, source_pool
 from kvstore.relay.namespace import Namespace
@@ -221,6 +222,15 @@ async def test_only_waiting_requests_count_toward_the_limit_of_a_stream(store):
             stream.message(request)
         await settle()
     assert stream.call.ended[0] == Status.RESOURCE_EXHAUSTED
+
+
+async def test_the_limit_of_a_stream_admits_the_requests_for_all_of_its_watches_together(store):
+    stream = await store.connect()
+    request = WatchRequest(create_request={"key": bytes(100), "start_revision": 101}).SerializeToString()
+    for _ in range(WATCHES_PER_STREAM_MAX - 1):
+        stream.message(request)
+    assert not stream.call.ended
+    stream.cancelled()
 
 
 async def test_a_client_that_long_polls_needs_no_second_upstream_watch(store):
