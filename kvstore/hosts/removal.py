@@ -103,8 +103,7 @@ async def purge(client: aio.Client, host: Host) -> None:
         # Another registrar may have finished already, and a new host may have joined at the same URL.
         taken = [store.member_of(other, members) for other in fleet.hosts.values() if other.id != host.id]
         if (member := store.member_of(host, members)) is not None and member not in taken:
-            with contextlib.suppress(aio.MemberNotFound):
-                await client.caller.read(methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member.ID))
+            await _remove_member_idempotently(client, member.ID)
         await users.revoke(client, host.held, users.issued_so_far_s(host.held, await users.revoked(client)))
         await users.revoke(client, [label(identity, host.id) for identity in reversed(_PRIVILEGED)])
         await users.delete(client, host.id, _PRIVILEGED)
@@ -113,6 +112,13 @@ async def purge(client: aio.Client, host: Host) -> None:
         await client.txn([], [*deletions, aio.Op.put(REMOVED_KEY, host.encode())])
     except aio.NoSpace:  # A full store still accepts deletions.
         await client.txn([], deletions)
+
+
+async def _remove_member_idempotently(client: aio.Client, member_id: int) -> None:
+    """Removes a member unless it is already gone. Unlike Client.member_remove(), this also retries an attempt whose
+    outcome is unknown, as when the removed member served it. That is safe, because an ID is never used again."""
+    with contextlib.suppress(aio.MemberNotFound):
+        await client.caller.read(methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member_id))
 
 
 async def demote(client: aio.Client, fleet: Fleet, host: Host) -> None:

@@ -231,7 +231,7 @@ class Caller:
         timeout_s: float | None = None,
         metadata: Metadata = (),
     ) -> Response:
-        """Sends a read, retrying on other endpoints until one responds or the timeout expires.
+        """Sends a read or an idempotent write, retrying on other endpoints until one responds or the timeout expires.
 
         If `leader` is true, a member without a leader rejects the request immediately. Pass False for requests that a
         member can serve alone."""
