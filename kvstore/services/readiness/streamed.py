@@ -33,9 +33,9 @@ from kvstore.services.readiness.taken_names import name_taken_error, until_free
 from kvstore.services.readiness.terms import WITHDRAW_TIMEOUT_S, Terms, log_announced
 from kvstore.shared.instance import Instance
 
-STANDBY_RETRY_S = 1.0
-"""Seconds between a standby announcer's attempts to announce a container that another announcer has registered. The
-standby has to poll, because after the other announcer crashes, the store sends no event until the grace period ends.
+TAKEN_NAME_RETRY_S = 1.0
+"""Seconds between attempts to announce a container that another announcer has registered. The waiting announcer has to
+poll, because after the other announcer crashes, the store sends no event until the grace period ends.
 """
 # All instances of a process are renewed at the same time, so that the store reads and writes once for all of them.
 # The phase is random, which spreads the renewals of different processes.
@@ -251,7 +251,7 @@ class StreamRegistration:
             case Conflict.STAND_BY:
                 if previous_conflict is not Conflict.STAND_BY:
                     log.info("another announcer has this container; standing by")
-                await self._wait_for_name(STANDBY_RETRY_S)
+                await self._wait_for_name(TAKEN_NAME_RETRY_S)
             case Conflict.SHARE:
                 log.info("%s; this process takes over when that one exits", error)
                 self._backoff.error = None

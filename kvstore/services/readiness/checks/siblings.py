@@ -50,7 +50,8 @@ def _shares_requests(other: Instance, instance: Instance) -> bool:
 
 
 def _is_same(stored: Instance, instance: Instance) -> bool:
-    return (stored.id, stored.address) == (instance.id, instance.address)  # A standby shares only the ID.
+    # The instance of a second announcer, which waits for the name, shares only the ID.
+    return (stored.id, stored.address) == (instance.id, instance.address)
 
 
 class Siblings:

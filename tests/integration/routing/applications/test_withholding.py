@@ -206,15 +206,15 @@ async def test_condition_is_cleared_after_an_update(service):
 
 
 @pytest.mark.slow
-async def test_standby_with_the_same_id_replaces_a_hung_instance(env, service):
+async def test_second_announcer_with_the_same_id_replaces_a_hung_instance(env, service):
     await service.add("a")
     await until_stored(env, "a")
-    _, standby = await service.add("standby", instance_id="a")
+    _, second = await service.add("second", instance_id="a")
     service.statuses["a"] = HUNG
 
     async def is_replaced():
         return [one.address for one in (await stored(env)).values() if one.is_ready] == [
-            standby.instance.address
+            second.instance.address
         ]
 
     await until(is_replaced)
