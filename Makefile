@@ -322,7 +322,6 @@ verify-python: $(STAMP) ## test the client-only wheel, and the guides under guni
 
 verify-console: $(STAMP) site ## test the web console and the site in Chromium
 	$(PYTEST) tests/integration/console
-	$(RUN) -m benchmarks.cases.consoles
 
 verify-compiled: $(STAMP) $(COMPILED)/.built ## run the tests on the profile-optimized wheel; TESTS=… selects some
 	$(RUN) -m tests.system.with_wheel $(COMPILED)/dist/*.whl tests.verification simulation --seeds 1000

@@ -20,17 +20,8 @@ import uvloop
 from rich.console import Console
 
 from benchmarks.cases import archive, common_requests, fairness, large_store, leases
-from benchmarks.cases.routed import (
-    container,
-    large_service,
-    many_sites,
-    page_load,
-    photos,
-    ready,
-    request_rate,
-)
+from benchmarks.cases.routed import container, many_sites, page_load, photos, ready, request_rate
 from benchmarks.cases.watches import rows as watches
-from benchmarks.cases.watches import scaling as watch_scaling
 from benchmarks.cases.workloads import client, compaction, defrag, kubernetes, large_values, restore
 from benchmarks.harness import place
 from benchmarks.harness.bench import Bench
@@ -75,12 +66,6 @@ CASES = {
     "restore": Case("from a backup of 1 GiB to a serving member", restore.measure, COMPILED_ONLY),
     "client": Case("gets, locks and ranges of three Python clients", client.measure, BOTH),
     "fairness": Case("how each kind of large request delays other clients", fairness.measure, UNPUBLISHED),
-    "watch-scaling": Case(
-        "the cost per event at ten times the watchers or the history", watch_scaling.measure, UNPUBLISHED
-    ),
-    "large-service": Case(
-        "the routers' CPU time for 1,000 instances, compared with 3", large_service.measure, UNPUBLISHED
-    ),
     "archive": Case("puts with and without an archive", archive.measure, UNPUBLISHED),
 }
 
@@ -128,7 +113,7 @@ def parse_options():
         "--rows",
         default="",
         metavar="REGEX",
-        help="for client, fairness, large-service, routed, watches and watch-scaling: measure only the rows that match",
+        help="for client, fairness, routed and watches: measure only the rows that match",
     )
     add("--network", type=milliseconds, metavar="1ms", help="one-way delay between emulated hosts")
     add("--cpu", type=float, metavar="0.5", help="cores of an emulated host (default: 0.5)")

@@ -50,7 +50,7 @@ TAIL = """\
 |---|---|
 | `KVSTORE_HEALTH_URL` | The URL that the health check of the [container image](../how-to/image.md) \
 requests. |
-| `KVSTORE_TRACE` | A file for the timestamps of each put, used by `python -m benchmarks.cases.hops`. Not for \
+| `KVSTORE_TRACE` | A file for the timestamps of each put, in the format of `member/server/tracing.py`. Not for \
 production. |
 | `KVSTORE_COMPILE` | Whether `pip install` makes the [compiled \
 build](../tutorials/installation.md#the-compiled-build). |

@@ -3,7 +3,6 @@
 HEADLINE = "Real workloads"
 MAINTENANCE = "Large values and maintenance"
 WATCHES = "Watches during a deployment and after a restart"
-WATCH_SCALING = "Watches at ten times the size"
 ONE_HOST = "Three members on one host"
 WITH_TLS = "With client and peer TLS"
 EMULATED = "Emulated hosts, 1 ms apart"

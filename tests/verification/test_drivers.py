@@ -77,13 +77,10 @@ RUNS = {
         "tests.compat.differential --calls 1 --commands 1", f"{SOME} commands, .* no difference"
     ),
     "parsers": Run("tests.fuzz.parsers --minutes 0.01", f"{SOME} inputs"),
-    "consoles": Run(
-        "benchmarks.cases.consoles --consoles 2 --seconds 5", "with 2 open", "driver.SETTLE_S = 0.5"
-    ),
     # To save time, etcd is left out, and so are the rows that share most of their code with these.
     "watches": Run(
-        "benchmarks watches watch-scaling --quick --turns 1 --rows ^burst$|restart|first-response|resume-history",
-        r"(?s)unrelated event.*restarts.*first response.*CPU time per event",
+        "benchmarks watches --quick --turns 1 --rows ^burst$|restart|first-response",
+        r"(?s)unrelated event.*restarts.*first response",
         "driver.Bench.alternate = lambda bench, servers=('kvstore',): servers",
     ),
     # The limits are lifted, because a test must not assert speed.

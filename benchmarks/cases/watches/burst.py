@@ -31,12 +31,10 @@ class Result(NamedTuple):
             arrives first.
         delay_s: The time from sending the unrelated put to its event. Unlike `cpu_s`, it includes any work that the
             member does before the acknowledgment.
-        whole: The cost from the first write until every watcher has received every event.
     """
 
     cpu_s: float
     delay_s: float
-    whole: Cost
 
 
 async def run(bench, server, count):
@@ -49,16 +47,16 @@ async def run(bench, server, count):
             for watcher in crowd:
                 watcher.connection.pause_reading()
             await wait_until_idle(member.pid)
-            async with Cost(member.pid) as whole:
+            with Cost(member.pid) as cost:
                 at_event_s = []
-                unrelated.on_events = lambda: at_event_s.append(whole.clock_s())
+                unrelated.on_events = lambda: at_event_s.append(cost.clock_s())
                 for number in range(WRITES):
                     await writer.put(b"%s%03d" % (PREFIX, number))
                 revision = await writer.put(LOCK)
-                at_acknowledgment_s = whole.clock_s()
+                at_acknowledgment_s = cost.clock_s()
                 await wait_for_events(expected_events([unrelated], writer))
                 for watcher in crowd:
                     watcher.connection.resume_reading()
-                whole.events = await verify(expected_events(watchers, writer))
+                await verify(expected_events(watchers, writer))
     cpu_s = max(0.0, at_event_s[0] - at_acknowledgment_s)
-    return Result(cpu_s, unrelated.times_s[0] - writer.sent_s[revision], whole)
+    return Result(cpu_s, unrelated.times_s[0] - writer.sent_s[revision])

@@ -31,10 +31,10 @@ async def run(bench, server, count, records):
         with running(watchers):
             await for_each(watchers, lambda watcher: watcher.connect(member.endpoint), CONNECTS_IN_FLIGHT)
             await wait_until_idle(member.pid)
-            async with Cost(member.pid) as cost:
+            with Cost(member.pid) as cost:
                 for watcher in watchers:
                     watcher.watch(last_seen[watcher] + 1)
-                cost.events = await verify(expected)
+                await verify(expected)
     return cost
 
 

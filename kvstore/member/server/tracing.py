@@ -1,4 +1,4 @@
-"""Traces every put: writes a timestamp for each step to a file, for `python -m benchmarks.cases.hops`.
+"""Traces every put: writes a timestamp for each step to a file, which shows where the time of a put goes.
 
     KVSTORE_TRACE=FILE kvstore …        if FILE is a directory, the member NAME writes to FILE/NAME.trace
 

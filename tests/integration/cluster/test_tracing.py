@@ -3,16 +3,13 @@
 import asyncio
 import subprocess
 import sys
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
 
-from benchmarks.cases.hops import open_watch, tracing_to
 from benchmarks.harness.bench import leader_of
-from benchmarks.harness.load import put_request
-from benchmarks.harness.raw_client import RawConnection
-from benchmarks.harness.unary import PUT
-from benchmarks.reports import trace
+from kvstore.client import Client
 from kvstore.member.server.tracing import path_of
 from tools.launcher.cluster import new_cluster
 from tools.launcher.process import Programs
@@ -20,38 +17,47 @@ from tools.launcher.process import Programs
 PUTS = 20
 
 
+def read_trace(path):
+    """Returns the numbers of each complete line, by the line's kind. The IDs of members are left out."""
+    trace = defaultdict(list)
+    for line in Path(path).read_text(encoding="ascii").split("\n")[:-1]:
+        kind, *words = line.split()
+        trace[kind].append([int(word) for word in (words[1:] if kind in ("member", "ack") else words)])
+    return trace
+
+
+def first_time(traces, kind, index):
+    """Returns the earliest timestamp of a kind that covers the log entry. Raises ValueError if there is none."""
+    lines = [line for trace in traces for line in trace[kind]]
+    if kind in ("reply", "ack"):
+        return min(at for last, at in lines if index <= last)
+    return min(at for first, last, at in lines if first <= index <= last)
+
+
 @pytest.mark.slow
-async def test_trace_has_every_stage_of_every_put(tmp_path):
-    with tracing_to(tmp_path):
-        async with Programs() as programs:
-            cluster = await new_cluster(tmp_path).start(programs)
-            leader = await leader_of(cluster)
-            watcher = await open_watch(leader)
-            client = await RawConnection.connect(leader.endpoint)
-            request = put_request().SerializeToString()
-            async with asyncio.timeout(60):
-                for _ in range(PUTS):
-                    await client.ask(PUT, request)
-            client.close()
-            watcher.close()
-    members = []
-    for member in cluster.members:
-        text = Path(path_of(str(tmp_path), member.name)).read_text(encoding="ascii")
-        members.append(trace.read(text.splitlines(keepends=True)))
-    traced_puts = trace.combine(members)
-    assert len(traced_puts) == PUTS
-    for put in traced_puts:
-        timestamps = [put[stage] for stage in trace.STAGES]
+async def test_trace_has_every_stage_of_every_put(tmp_path, monkeypatch):
+    monkeypatch.setenv("KVSTORE_TRACE", str(tmp_path))
+    async with Programs() as programs:
+        cluster = await new_cluster(tmp_path).start(programs)
+        endpoint = (await leader_of(cluster)).endpoint
+        async with asyncio.timeout(60), Client(endpoint) as client, client.watch("key") as watch:
+            for _ in range(PUTS):
+                await client.put("key", "value")
+                await anext(watch)
+    traces = [read_trace(path_of(str(tmp_path), member.name)) for member in cluster.members]
+    (leader,) = (trace for trace in traces if trace["put"])
+    followers = [trace for trace in traces if trace is not leader]
+    assert len(leader["put"]) == PUTS
+    for index, revision, received, proposed, applied, written in leader["put"]:
+        replication = [
+            *(first_time([leader], kind, index) for kind in ("append", "send")),
+            *(first_time(followers, kind, index) for kind in ("receive", "sync", "reply")),
+            *(first_time([leader], kind, index) for kind in ("ack", "commit")),
+        ]
+        timestamps = [received, proposed, *replication, applied, written]
         assert timestamps == sorted(timestamps)
-        assert put["synced"] > put["appended"]
-    # The event of the last put may still be in flight when the watcher closes.
-    assert sum("watched" in put for put in traced_puts) >= PUTS - 1
-
-
-def test_a_response_with_a_lower_index_hides_no_confirmation():
-    responses = ["24 100\n", "25 200\n", "0 300\n", "25 400\n"]
-    member = trace.read(f"{kind} {response}" for kind in ("reply", "ack a") for response in responses)
-    assert member.replies == member.acks["a"] == [(24, 100), (25, 200)]
+        assert first_time([leader], "sync", index) > first_time([leader], "append", index)
+        assert revision in dict(leader["watch"])
 
 
 def test_tracer_is_not_imported_unless_enabled():
