@@ -141,9 +141,8 @@ async def wait_for_server(
         limit_s = min(limit_s, settings.given_timeout_s)
     clock = asyncio.get_running_loop().time
     deadline, is_first = clock() + limit_s, True
-    first_attempt_s = max(
-        NOTICE_AFTER_S, settings.dial_timeout_s
-    )  # A slow connection is no reason for a notice.
+    # A slow connection is no reason for a notice.
+    first_attempt_s = max(NOTICE_AFTER_S, settings.dial_timeout_s)
     while True:
         try:
             # A later call tries the current endpoints once. A slower attempt continues, and the next call uses it.

@@ -250,9 +250,8 @@ class LeaseSession(Resource):
     async def _shut_down(self, closer: object) -> None:
         await super()._shut_down(closer)
         if not self._is_part:
-            self._expires_at = (
-                -math.inf
-            )  # A block that is still open, in a daemon thread, has lost the lease.
+            # A block that is still open, in a daemon thread, has lost the lease.
+            self._expires_at = -math.inf
 
     def _stop_renewing(self) -> None:
         """Stops the renewals, after which `is_lost` keeps its value. Any thread may call this method."""

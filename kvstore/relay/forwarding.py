@@ -52,9 +52,8 @@ READS: Final = frozenset(  # unary methods that change nothing
 )
 READ_TIMEOUT_S: Final = 30.0  # for reads without a deadline
 WRITE_TIMEOUT_S: Final = 86_400.0  # for writes without a deadline; Lock and Campaign may wait for hours
-HANDOVER_S: Final = (
-    5.0  # for an announcer to reconnect, before the end of its old stream removes the instance
-)
+# The seconds for an announcer to reconnect, before the end of its old stream removes the instance.
+HANDOVER_S: Final = 5.0
 BUFFER_BYTES_MAX: Final = 4 << 20  # unsent bytes per client, above which reading from the cluster pauses
 
 

@@ -22,9 +22,8 @@ from kvstore.relay.upstream import Upstream, as_client_error, token_of
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
 
 RETRY_S: Final = 0.5
-_ANY_KEY: Final = (
-    b"\0"  # the member has already matched each hint to the request, so all listeners use this key
-)
+# The member has already matched each hint to the request, so all listeners use this key.
+_ANY_KEY: Final = b"\0"
 
 
 class HintRelay:

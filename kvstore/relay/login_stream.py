@@ -38,9 +38,8 @@ class LoginStream:
         self.stream: WatchStream | None = None
         self._ids = itertools.count(1)
         self._substreams: dict[int, Substream] = {}
-        self._unconfirmed: deque[Substream] = (
-            deque()
-        )  # A rejection has no ID, so only the order identifies it.
+        # A rejection has no ID, so only the order identifies it.
+        self._unconfirmed: deque[Substream] = deque()
         self._task = asyncio.create_task(self._run(key))
 
     def watch(self, key: bytes, **options: Any) -> Watch:
@@ -111,9 +110,8 @@ class Substream:
         self.id = watch_id
         self.endpoint = stream.endpoint
         self.is_confirmed = False
-        self.responses: asyncio.Queue[WatchResponse | None] = (
-            asyncio.Queue()
-        )  # None follows the last response
+        # None follows the last response.
+        self.responses: asyncio.Queue[WatchResponse | None] = asyncio.Queue()
         self._stream = stream
 
     def put(self, request: WatchRequest) -> None:

@@ -20,9 +20,8 @@ from kvstore.relay.watch_source import PROGRESS_TIMEOUT_S
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
 
 CHECK_INTERVAL_S: Final = 1.0  # between checks for idle and disconnected sources
-QUEUE_BYTES_MAX: Final = (
-    64 << 20
-)  # for one stream's waiting requests; a client may resume all its watches together
+# The limit for one stream's waiting requests. A client may resume all its watches together.
+QUEUE_BYTES_MAX: Final = 64 << 20
 _REQUEST_OVERHEAD_BYTES: Final = 512  # approximate memory of a decoded request, without its keys
 PROGRESS_ATTEMPTS: Final = 10
 """How often a progress request is forwarded. An attempt fails if an event overtakes the response of another source."""

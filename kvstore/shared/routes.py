@@ -260,9 +260,8 @@ class RouteTable:
         }
         """The services that claim a route but do not own it, in the order in which they would take it over."""
         self._owners: _PersistentMap[Route, str] = _PersistentMap()
-        self._by_host: _PersistentMap[str, list[tuple[Route, str]]] = (
-            _PersistentMap()
-        )  # in order of precedence
+        # Each list is in order of precedence.
+        self._by_host: _PersistentMap[str, list[tuple[Route, str]]] = _PersistentMap()
         self._route_counts: _PersistentMap[str, int] = _PersistentMap()  # by owner
         self._announced: _PersistentMap[Route, bool] = _PersistentMap()
         if claimants:

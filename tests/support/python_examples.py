@@ -32,9 +32,8 @@ def run(page, endpoint, not_run=NOT_RUN, already_run=()):
     """Runs the examples, and returns how many ran. An exception in an example propagates.
 
     The examples in `already_run` contribute only their imports and definitions, which later examples may need."""
-    with (
-        contextlib.ExitStack() as clients
-    ):  # Closing them stops the views and jobs that the examples started.
+    # Closing the clients stops the views and jobs that the examples started.
+    with contextlib.ExitStack() as clients:
         return _run(page, endpoint, not_run, already_run, clients)
 
 

@@ -30,9 +30,8 @@ class Run(NamedTuple):
 
     command: str  # the module and its arguments
     expected: str  # a pattern for the output
-    setup: str = (
-        ""  # Python code that shortens a run whose length has no flag; it runs before the module's main()
-    )
+    # Python code that shortens a run whose length has no flag; it runs before the module's main().
+    setup: str = ""
     require: Callable = lambda: None
 
     @property

@@ -74,9 +74,8 @@ def _default_directory(*, has_context: bool) -> Directory:
     with contextlib.suppress(PermissionError):
         if directory.has_ca:
             return directory
-    with contextlib.suppress(
-        CommandFailed
-    ):  # Commands on local files work even with an invalid configuration file.
+    # Commands on local files work even with an invalid configuration file.
+    with contextlib.suppress(CommandFailed):
         if host_path := managed.up_directory(settings if has_context else settings.with_context()):
             return Directory(host_path / "certs")
     return directory

@@ -102,9 +102,8 @@ class Runner:
         self._backoff = Backoff(0.1, 5.0)
         self.pid = os.getpid()
         self.status = LifeStatus("starting")
-        self.failure: tuple[Exception, float] | None = (
-            None  # of the last periodic call, with its monotonic time
-        )
+        # The failure of the last periodic call, with its monotonic time.
+        self.failure: tuple[Exception, float] | None = None
         self.is_stopping = False
         self.task = spawn(self._run(), f"job {self._name}")
         leadership._on_queued = self._report_running

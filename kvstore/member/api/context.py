@@ -113,9 +113,8 @@ class Context:
         """Reads the deferred response to the write that was applied at `revision`, then sends it. A response is
         deferred if its key-values are read in steps after the write, instead of while the write is applied."""
         machine, keyspace, oldest_revision = self.machine, self.machine.keyspace, reply.oldest()
-        view = ReadView(
-            keyspace, oldest_revision
-        )  # protects the revisions that the response needs from compaction
+        # The view protects the revisions that the response needs from compaction.
+        view = ReadView(keyspace, oldest_revision)
 
         def answer() -> Job[None]:
             # A snapshot may have replaced the keyspace with one that lacks those revisions.

@@ -108,9 +108,8 @@ class Repository:
 
     def has_key(self, entry: CatalogEntry) -> bool:
         """Returns whether the newest readable file of a history is plaintext or can be decrypted."""
-        if (
-            entry.history.is_format_1
-        ):  # Format 1 has no key ID. The data IDs are known only if decryption succeeded.
+        # Format 1 has no key ID. The data IDs are known only if decryption succeeded.
+        if entry.history.is_format_1:
             return not entry.is_encrypted or bool(entry.identity.data_ids)
         return entry.header.key_id in ("", *map(files.key_id, self.keys))
 

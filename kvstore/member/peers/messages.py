@@ -30,9 +30,8 @@ class PeerMessage(IntEnum):
     CONFIRMED = 26
     RENEWALS_DELAYED = 27  # f32: the seconds for which the leader should pause lease expiry
     RECEIVING = 28  # empty: a large message from the receiver, the leader, is still arriving
-    HELD_INSTANCES = (
-        29  # u32: the number of instances that the sender, the leader, keeps beyond their deadline
-    )
+    # u32: the number of instances that the sender, the leader, keeps beyond their deadline
+    HELD_INSTANCES = 29
     PING = 41  # empty -> the receiver's total delay (member_delays.py) as f32, or empty from older versions
     HASH_KV = 42  # revision u64 -> checksum u32 and compaction revision u64, or empty
     OVERVIEW = 43  # time of the last known sample u32 -> overview.MARK and an OverviewResponse

@@ -38,9 +38,8 @@ CHUNK_BYTES: Final = 256 << 10
 PROGRESS_TIMEOUT_S: Final = 30.0  # the longest wait for any progress, or for the final result
 SNAPSHOT_BYTES_MAX: Final = 1 << 40
 ATTEMPTS: Final = 5
-SYNC_INTERVAL_BYTES: Final = (
-    8 << 20
-)  # bytes between syncs; one large final sync would stall other disk writers
+# The bytes between two syncs. One large final sync would stall other disk writers.
+SYNC_INTERVAL_BYTES: Final = 8 << 20
 RETRY_S: Final = 0.1  # doubled with each attempt
 PARTIAL_KEPT_S: Final = 60.0
 _UNWRITTEN_BYTES_MAX: Final = 4 << 20  # above this backlog, the receiver stops reading the socket

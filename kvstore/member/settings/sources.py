@@ -225,9 +225,8 @@ def _text(key: str, name: str, value: Any, path: str) -> str:
         raise ValueError(f"{key} in {path} must be a single value, not a mapping")
     text = str(value)
     if name == "archive-retention":
-        return (
-            text  # let the parser reject a bare number, which as nanoseconds would expire the whole archive
-        )
+        # Let the parser reject a bare number, which as nanoseconds would expire the whole archive.
+        return text
     if name in FLAGS and FLAGS[name].parse is parse_duration and text.isdigit() and text != "0":
         return f"{text}ns"  # in etcd's configuration file, a bare number is a duration in nanoseconds
     return text

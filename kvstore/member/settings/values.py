@@ -89,9 +89,8 @@ def archive_url(text: str) -> str:
     """Validates the URL of an archive, which may be empty. Errors never quote the URL, which may contain secrets."""
     try:
         parts = urlsplit(text)
-        _ = (
-            parts.port
-        )  # rejects s3://KEY:SEC/RET@BUCKET, in which part of the secret would be taken for the prefix
+        # This rejects s3://KEY:SEC/RET@BUCKET, in which part of the secret would be taken for the prefix.
+        _ = parts.port
     except ValueError:
         raise ValueError(f"an archive URL must be {ARCHIVE_FORMS}") from None
     is_directory = (

@@ -88,9 +88,8 @@ class Plan:
     # Whether an earlier announcer left the instance ready. If so, the instance stays ready until checks fail.
     was_ready: bool = field(default=False, compare=False)
     is_provisional: bool = False  # whether the instance is only checked, and not stored
-    environment: Mapping[str, str] = field(
-        default_factory=dict, repr=False, hash=False
-    )  # may contain secrets
+    # The environment may contain secrets.
+    environment: Mapping[str, str] = field(default_factory=dict, repr=False, hash=False)
     directory: str | None = None  # the command's working directory
 
     @property

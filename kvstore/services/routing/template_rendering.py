@@ -33,9 +33,8 @@ class TemplateInstance(Instance):
     ip_address: str = ""  # IP:PORT, for proxies that look up host names only when they start
 
     def __hash__(self) -> int:
-        return hash(
-            (self.service, self.id, self.since_ms)
-        )  # Templates get `guard` as a dict, which has no hash.
+        # Templates get `guard` as a dict, which has no hash.
+        return hash((self.service, self.id, self.since_ms))
 
 
 @dataclass(frozen=True, slots=True)

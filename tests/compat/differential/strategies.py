@@ -99,9 +99,8 @@ def compares(draw: st.DrawFn) -> pb.Compare:
         result=result,
         range_end=draw(mostly(b"", ends)),
     )
-    field_target = draw(
-        mostly(target, st.integers(-1, 4))
-    )  # the field that is set may belong to another target
+    # The field that is set may belong to another target.
+    field_target = draw(mostly(target, st.integers(-1, 4)))
     if field_target == pb.Compare.VALUE:
         compare.value = draw(values)
     elif field_target == pb.Compare.LEASE:

@@ -92,9 +92,8 @@ def pack(hosts, pebble, target):
 def main(commit):
     isolate(__spec__.name)
     make_bridge()
-    os.environ["MALLOC_PERTURB_"] = (
-        "255"  # Otherwise, unused parts of database pages contain old heap memory.
-    )
+    # Without this setting, unused parts of database pages contain old heap memory.
+    os.environ["MALLOC_PERTURB_"] = "255"
     (target := Path(__file__).with_name(f"up-{commit}")).mkdir()
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)

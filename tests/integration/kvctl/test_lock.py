@@ -187,9 +187,8 @@ def test_sigint_arrives_once_and_stops_all_processes(lock, sender):
         os.write(keyboard, b"\x03")
     else:
         holder.send_signal(signal.SIGINT)
-    assert (
-        holder.communicate(timeout=20)[0] == "int\n"
-    )  # This returns only when no process has the pipes open.
+    # This returns only when no process has the pipes open.
+    assert holder.communicate(timeout=20)[0] == "int\n"
     assert holder.returncode == 0
     os.close(keyboard)
     os.close(terminal)

@@ -73,9 +73,8 @@ class SimulatedMember:
         self.directory = directory
         self.joins = joins
         self.was_removed = False  # the member has learned of its removal
-        self.disk_restored = (
-            False  # the member runs on a backup of its disks, and is not restarted automatically
-        )
+        # Whether the member runs on a backup of its disks, and is not restarted automatically.
+        self.disk_restored = False
         self._removed_at = {}  # removed member -> when this process learned of it
         self.random = Random(simulator.random.getrandbits(64))
         self.clock_rate = self.random.uniform(1 - options.clock_skew, 1 + options.clock_skew)
@@ -184,9 +183,8 @@ class SimulatedMember:
             direct=self.options.direct_writes,
             clock=process.now,
         )
-        self._received_snapshot = (
-            ""  # the path of the snapshot that was passed to Raft, until it is installed
-        )
+        # The path of the snapshot that was passed to Raft, until it is installed.
+        self._received_snapshot = ""
         self._is_installing = False
         self._opened_snapshot = None  # an opened snapshot that the state machine has not switched to yet
         self._transport = PeerTransport(self.network, self.id, process)

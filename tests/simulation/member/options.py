@@ -60,9 +60,8 @@ class Options:
     exit_report_chance: float = sometimes(high=0.3, chance=0.4)
     # Derived from the fields above
     quotas: bool = False  # one client sets and removes quotas
-    has_fleet: bool = (
-        False  # one client runs many watches, writes in bursts, and resumes the watches together
-    )
+    # Whether one client runs many watches, writes in bursts, and resumes the watches together.
+    has_fleet: bool = False
     checkpoint_step_s: float = 2.0  # the interval between lease checkpoints
     step_items: int = 1_000  # the keys, commands or records that a member processes in one step
     direct_writes: bool = False  # small log writes bypass the writer's queue

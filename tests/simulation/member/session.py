@@ -13,9 +13,8 @@ from kvstore.member.api.access import REQUESTS
 from tests.simulation.member.rpc import UNKNOWN
 from tools.launcher.calls import response_class
 
-PATHS = {
-    request: path for path, request in reversed(REQUESTS.items())
-}  # a request type maps to its first path
+# A request type maps to its first path.
+PATHS = {request: path for path, request in reversed(REQUESTS.items())}
 
 
 class Session:

@@ -27,9 +27,8 @@ def test_batch_in_a_snapshot_is_not_applied_again(tmp_path, monkeypatch):
     proposes the next one, its outbox must not conclude that the first was lost, and propose it again."""
     monkeypatch.setattr(log_trimming, "STANDSTILL_S", 0.1)
     cluster = ThreeMembers(tmp_path)
-    cluster.schedule.network.cut = {
-        (each, cluster.follower.id) for each in (1, 2, 3)
-    }  # the follower can only send
+    # The follower can only send.
+    cluster.schedule.network.cut = {(each, cluster.follower.id) for each in (1, 2, 3)}
     cluster.put(cluster.follower, b"k", b"once")
     cluster.run(0.02)
     for number in range(60):

@@ -99,9 +99,8 @@ class ProtocolChecks:
             return
         if isinstance(message, InstallSnapshot):
             meta = message.meta
-            is_installed = (
-                raft.log.base == raft.log.last_index == meta.index
-            )  # otherwise the log had the entry
+            # If the snapshot was not installed, the log had the entry.
+            is_installed = raft.log.base == raft.log.last_index == meta.index
             if is_installed and raft.conf != meta.conf_state:
                 raise InvariantViolated(f"n{node.id}@{raft.term} installs {meta}, and is in {raft.conf}")
         elif isinstance(message, AppendEntries | Heartbeat | CommitNotice):

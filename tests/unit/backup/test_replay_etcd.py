@@ -86,9 +86,8 @@ def test_requests_without_permission_have_no_effect(replay):
     put_with_prev_kv = pb.PutRequest(key=b"a", value=b"1", prev_kv=True)
     assert replay("put", put) == replay("put", other, "u") == replay("put", put_with_prev_kv, "u") == 1
     assert replay("put", put, "u") == 2
-    assert (
-        replay("put", put, "u", replay.machine.auth.revision - 1) == 2
-    )  # etcd rejects an outdated auth revision
+    # etcd rejects an outdated auth revision.
+    assert replay("put", put, "u", replay.machine.auth.revision - 1) == 2
     in_txn = pb.TxnRequest(success=[pb.RequestOp(request_put=put_with_prev_kv)])
     # In a transaction, etcd does not check the read permission for prev_kv.
     assert replay("txn", in_txn, "u") == 3

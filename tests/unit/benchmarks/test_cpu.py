@@ -43,6 +43,5 @@ def test_threads_and_children_that_have_exited_count():
         [sys.executable, "-c", EXITED], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as parent:
         parent.stdout.readline()
-        assert (
-            cpu_s(parent.pid) >= 0.18
-        )  # the children's user and system times are each rounded down to 10 ms
+        # The children's user and system times are each rounded down to 10 ms.
+        assert cpu_s(parent.pid) >= 0.18

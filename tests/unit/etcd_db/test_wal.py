@@ -72,9 +72,8 @@ def test_damaged_log_is_reported(tmp_path):
     with pytest.raises(BadLog, match="fails its checksum"):
         read(str(tmp_path), 0)
     writer.file(6, entries(6, 6))
-    first.write_bytes(
-        intact_data[: intact_data.index(b"\x22\x014")]
-    )  # a truncated segment that is not the last
+    # This truncates a segment that is not the last.
+    first.write_bytes(intact_data[: intact_data.index(b"\x22\x014")])
     with pytest.raises(BadLog, match="does not follow"):
         read(str(tmp_path), 0)
 

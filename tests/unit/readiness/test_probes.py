@@ -229,9 +229,8 @@ async def test_several_checks_all_have_to_succeed(children):
 async def test_hanging_check_command_is_killed_with_its_children(children, tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    read_task = asyncio.create_task(
-        asyncio.to_thread(pipe.read_bytes)
-    )  # returns when all writers have exited
+    # The read returns when all writers have exited.
+    read_task = asyncio.create_task(asyncio.to_thread(pipe.read_bytes))
     reason = "the check command did not exit within 1 s and was killed"
     check = f"cmd:sleep 60 >{pipe} & wait"
     assert await ask(check, timeout_s=1.0, children=children) == Answer(False, reason)

@@ -97,9 +97,8 @@ class LeaderHarness:
             self.now = now
             self.lease_manager.tick()
             lessor = self.replica.machine.lessor
-            while (
-                lessor.leading and (lessor.next_deadline() or math.inf) <= now
-            ):  # as the manager's timer would
+            # This loop does what the manager's timer would do.
+            while lessor.leading and (lessor.next_deadline() or math.inf) <= now:
                 self.lease_manager.tick()
 
     def grant(self, ids, ttl_s=3):

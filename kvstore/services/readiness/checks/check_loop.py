@@ -226,9 +226,8 @@ class CheckLoop:
         is_new = self._is_new(f"not ready: {answer.reason}" if answer.reason else "")
         if self._reported_state is State.READY:
             self._reported_state = State.FAILED
-            reason = (
-                answer.reason or STORED_ANSWERS[self._impairment]
-            )  # Fewer than `rise` checks have passed.
+            # An answer without a reason has passed, but fewer than `rise` checks have.
+            reason = answer.reason or STORED_ANSWERS[self._impairment]
             self._on_change(State.FAILED, reason[:ANSWER_CHARACTERS_MAX], self._strict.flap_damping_s)
             log.warning("check failed: %s: withdrawing", reason)
         elif is_new:

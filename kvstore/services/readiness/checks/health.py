@@ -71,9 +71,8 @@ class Health:
         self.state = state
         # How long the instance last took to become ready, counted from its start or its failure.
         self.took_s = 0.0
-        self.flap_damping_s = (
-            0.0  # how long flap damping holds the instance in FAILED; 0 if it is not flapping
-        )
+        # How long flap damping holds the instance in FAILED; 0 if it is not flapping.
+        self.flap_damping_s = 0.0
         self.next_probe_at = now  # on the clock of `now`
         self._state_since = now
         self._successes = 0  # consecutive successes

@@ -99,9 +99,8 @@ class Probe:
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self.was_refused = (
-            False  # whether the last check found no listener, and so cost the application nothing
-        )
+        # Whether the last check found no listener, and so cost the application nothing.
+        self.was_refused = False
         # An event-driven probe calls this with the result that ask() is about to return. That is faster than waiting
         # for the task that awaits ask() to resume.
         self.on_answer: Callable[[Answer], None] = lambda answer: None

@@ -35,9 +35,8 @@ class Abilities:
     has_weights: bool = True
     min_local_share: float = 0  # see Site.shares()
     holds_requests: bool = False  # whether a request without a candidate waits
-    keeps_connections: bool = (
-        True  # If not, the client repeats a request whose connection closes, like a browser.
-    )
+    # If this is false, the client repeats a request whose connection closes, like a browser.
+    keeps_connections: bool = True
 
 
 # The shipped configurations of HAProxy, nginx, Traefik and Envoy set no session cookie.

@@ -161,10 +161,8 @@ async def test_a_plain_host_is_routed_without_an_order_or_a_missing_certificate(
 @pytest.mark.slow
 async def test_the_challenge_of_a_new_host_is_answered_over_https(world):
     proxy, responses = await world.proxy().start(), []
-    proxy.trust.check_hostname, proxy.trust.verify_mode = (
-        False,
-        ssl.CERT_NONE,
-    )  # as a CA does after a redirect
+    # A CA also skips verification after a redirect.
+    proxy.trust.check_hostname, proxy.trust.verify_mode = False, ssl.CERT_NONE
 
     async def fetch_challenge(request):
         if request.path.startswith("/chalZ/"):

@@ -155,10 +155,8 @@ async def test_snapshot_waits_until_applied_entries_are_stored(tmp_path):
     call = begin(snapshots)
     await until(lambda: len(machine.flush_requests) > 3)
     assert exports.completed == 0
-    machine.applied_index, machine.durable_index = (
-        100,
-        9,
-    )  # entries applied after the request need not be stored
+    # Entries applied after the request need not be stored.
+    machine.applied_index, machine.durable_index = 100, 9
     await call.finished.wait()
     assert call.ended == (0, "")
 

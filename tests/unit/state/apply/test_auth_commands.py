@@ -289,9 +289,8 @@ def test_auth_disable_removes_all_tokens(replica):
     assert auth.tokens == {f"abc.{len(replica.log)}": Identity("root", authorized_at)}
     replica.as_root(Kind.AUTH_DISABLE, pb.AuthDisableRequest())
     assert auth.tokens == {}
-    replica.as_user(
-        "nobody", Kind.PUT, pb.PutRequest(key=b"k")
-    )  # proposed before authentication was disabled
+    # This put was proposed before authentication was disabled.
+    replica.as_user("nobody", Kind.PUT, pb.PutRequest(key=b"k"))
     replica.do(Kind.AUTH_ENABLE, pb.AuthEnableRequest())
     with pytest.raises(errors.AuthStoreOld):
         replica.as_user("root", Kind.PUT, pb.PutRequest(key=b"k"), authorized_at)

@@ -209,9 +209,8 @@ def test_a_revision_with_many_events_is_read_in_steps_and_delivered_whole(make_r
     while replica.step():
         turns += 1
         if turns == 2:
-            hub.watch(
-                *ALL, deleted_at, sink=sinks[1]
-            )  # starts while the first watcher's events are being read
+            # This watch starts while the first watcher's events are being read.
+            hub.watch(*ALL, deleted_at, sink=sinks[1])
         if turns == 4:
             replica.put(b"k2")
     assert turns > 7

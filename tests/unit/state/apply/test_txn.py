@@ -38,10 +38,8 @@ def replica(tmp_path):
         (Compare(key=b"x", target=Compare.VERSION, version=0), True),
         (Compare(key=b"x", target=Compare.CREATE, result=LESS, create_revision=1), True),
         (Compare(key=b"x", target=Compare.LEASE), True),
-        (
-            Compare(key=b"x", target=Compare.VALUE, result=NOT_EQUAL, value=b"1"),
-            False,
-        ),  # VALUE fails for a missing key
+        # VALUE fails for a missing key.
+        (Compare(key=b"x", target=Compare.VALUE, result=NOT_EQUAL, value=b"1"), False),
         (Compare(key=b"k", range_end=b"m", target=Compare.VERSION, version=1), True),
         (Compare(key=b"k", range_end=b"m", target=Compare.VALUE, value=b"1"), False),
         (Compare(key=b"x", range_end=b"z", target=Compare.MOD, mod_revision=0), True),
