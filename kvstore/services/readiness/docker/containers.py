@@ -19,12 +19,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from kvstore.services.readiness.checks.probe import CheckTarget
+from kvstore.services.readiness.docker import record as events
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.checking import with_check
 from kvstore.services.readiness.docker.description import Container, Phase, read_container, salvage, sketch
 from kvstore.services.readiness.docker.habits import read_event
 from kvstore.services.readiness.docker.host_ports import port_conflict
-from kvstore.services.readiness.docker.judgment import HOLD_S, Cause, can_stand_in, judge, probe_deadline
+from kvstore.services.readiness.docker.judgment import Cause, can_stand_in, judge
 from kvstore.services.readiness.docker.labels import (
     PREFIX,
     InvalidLabel,
@@ -35,12 +36,11 @@ from kvstore.services.readiness.docker.labels import (
 )
 from kvstore.services.readiness.docker.lineage import Listing, Origin
 from kvstore.services.readiness.docker.projects import services_by_project
-from kvstore.services.readiness.docker.record import HEALTH_AFTER, PHASE_AFTER, Record
+from kvstore.services.readiness.docker.record import HEALTH_AFTER, HOLD_S, PHASE_AFTER, Fact, Record
 from kvstore.shared.instance import Instance, InvalidInstance, State, at_host, check, default_id
 
 RECORDED_EVENTS = {"start", "unpause", "restart", "rename", "update", "kill", "health_status"}
 RECORDED_EVENTS |= {*PHASE_AFTER, *HEALTH_AFTER}
-PROBE_POLL_S = 2.0  # how long a container is polled after an event that precedes a probe's result
 OUTAGES_MAX = 100  # The details for `kvctl status` must fit into one datagram.
 NO_ADDRESS = "unknown.invalid:1"  # An instance needs an address. This one never resolves (RFC 6761).
 UNCONFIRMED = "the engine does not confirm the container's address: check that the engine is running"
@@ -88,7 +88,7 @@ class Containers:
         found = (
             record
             for record in self.records.values()
-            if not record.is_running and (record.is_described or record.is_removed)
+            if not record.is_running and (record.is_described or Fact.REMOVED in record.facts)
             if record.container.services and not record.container.exclusion
             if judge(record, self.now) is not Cause.ENDED
         )
@@ -96,7 +96,7 @@ class Containers:
 
     def advance(self, now: float) -> bool:
         """Sets the Unix time, and returns whether desired() may have changed since the last call."""
-        is_overdue = any(self.now < probe_deadline(each) <= now for each in self.records.values())
+        is_overdue = any(r.awaits_probe(self.now) and not r.awaits_probe(now) for r in self.records.values())
         has_changed, self._has_changed, self.now = self._has_changed or is_overdue, False, now
         return has_changed
 
@@ -110,7 +110,7 @@ class Containers:
         """Yields the ports of the containers that could be served if their HEALTHCHECK has failed only too early."""
         for record, _, labels in self._drafts():
             container = record.container
-            is_awaited = record.run.listening_since is None and judge(record, self.now) is not Cause.HEALTHY
+            is_awaited = not record.run.listening and judge(record, self.now) is not Cause.HEALTHY
             if is_awaited and isinstance(labels, Labels) and can_stand_in(container, labels):
                 tcp = with_check(self.site, container, labels._replace(check="tcp"), labels.instance.address)
                 address = at_host(labels.instance).address
@@ -124,19 +124,25 @@ class Containers:
         record = self.records.get(listener.container_id)
         if record is not None and record.container.started_at == listener.started_at:
             presumed_at = listener.started_at + self.site.habits.first_probe_s
-            record.run.listening_since = accepted_at if was_refused else min(accepted_at, presumed_at)
-            stops = (self._stops.get(route, 0) for route in record.container.routes)
-            record.run.gap_since = min((at for at in stops if at > accepted_at - HOLD_S), default=0)
+            since = accepted_at if was_refused else min(accepted_at, presumed_at)
+            stops = (self._stops.get(route, -math.inf) for route in record.container.routes)
+            gap_since = min((at for at in stops if at > accepted_at - HOLD_S), default=None)
+            self.apply(listener.container_id, events.Listening(since, gap_since))
 
     def forget_services(self) -> None:
         """Discards the projects' service names, which must be chosen again once the route claims are known."""
         self._services = {}
 
-    def doubt(self, record: Record, has_interface: Callable[[str], bool]) -> None:
+    def apply(self, container_id: str, event: events.Change) -> None:
+        """Applies an event to a container's record, if there is one."""
+        if record := self.records.get(container_id):
+            self.records[container_id] = record.apply(event, self.now)
+
+    def doubt(self, record: Record, has_interface: Callable[[str], bool], error: str = "") -> None:
         """Records that a container may change unnoticed. Withdraws the container if it has lost an interface."""
-        record.is_confirmed, self._has_changed = False, True
-        if record.is_running and not all(map(has_interface, record.container.interfaces.values())):
-            record.update(replace(record.container, phase=Phase.EXITED))
+        is_cut_off = record.is_running and not all(map(has_interface, record.container.interfaces.values()))
+        self.apply(record.container.id, events.Doubted(is_cut_off, error))
+        self._has_changed = True
 
     def version(self, container_id: str) -> int:
         """Returns a number that changes with each event of this container."""
@@ -151,21 +157,17 @@ class Containers:
         if action in ("network", "start", "die"):
             affected += [key for key, one in self.records.items() if one.container.network_of == container_id]
         for key in affected:
-            self._touch(key).is_readdressed = True
-        if (record := self.records.get(container_id)) and event.precedes_result:
-            record.run.poll_until = self.now + PROBE_POLL_S
-        may_be_probe = event.precedes_result or action.startswith("exec_")
-        if may_be_probe and record and record.run.listening_since is None:
-            record.run.probed_at = self.now
-            self._has_changed |= self.now < probe_deadline(record)
+            self._touch(key, Fact.READDRESSED)
+        record = self.records.get(container_id)
+        if record and (event.precedes_result or action.startswith("exec_")):
+            record = self.records[container_id] = record.apply(events.Probed(event.precedes_result), self.now)
+            self._has_changed |= not record.run.listening and record.awaits_probe(self.now)
         if action == "destroy":
             self._touch(container_id)  # A pending description must not revive a record that is kept.
             self._remove(container_id)
         elif action in RECORDED_EVENTS and (record or is_labeled(event.attributes)):
-            record = self._touch(container_id)
-            previous = record.container
-            record.apply_event(event, self.now)
-            if previous.phase is Phase.RUNNING and not record.is_running:
+            previous, record = record and record.container, self._touch(container_id, event)
+            if previous and previous.phase is Phase.RUNNING and not record.is_running:
                 recent = {route: at for route, at in self._stops.items() if at > self.now - HOLD_S}
                 self._stops = recent | dict.fromkeys(previous.routes, self.now)
             self._has_changed |= record.container is not previous or action == "start"
@@ -194,18 +196,17 @@ class Containers:
             self._remove(container_id)
             return True
         record = self.records.get(container_id) or self._touch(container_id)
-        previous = record.container if record.is_confirmed else None
+        previous = record.container if record.knowledge is events.Knowledge.CONFIRMED else None
         try:
             container = read_container(document, network, image, self.site.habits)
         except ValueError as error:
-            record.container = salvage(document, record.container)
-            record.is_described, record.error = False, str(error)
+            self.apply(container_id, events.Unparsable(salvage(document, record.container), str(error)))
         else:
             if not is_labeled(container.labels):
                 self._remove(container_id)
                 return True
-            record.apply_description(replace(container, interfaces=interfaces or {}))
-        if record.container is not previous:
+            self.apply(container_id, replace(container, interfaces=interfaces or {}))
+        if self.records[container_id].container is not previous:
             self._has_changed = True
             self._forget_crashes()
         return True
@@ -215,13 +216,13 @@ class Containers:
         `last_version` was `version`. Returns the IDs of the containers to inspect, the exited ones last."""
         unchanged = set()
         for key, record in list(self.records.items()):
-            record.may_lack_events = True
+            self.apply(key, Fact.STREAM_INTERRUPTED)
             if has_exited.get(key) and record.is_described and record.container.phase is Phase.EXITED:
                 unchanged.add(key)
-            elif has_exited.get(key, True) and record.version <= version and not record.is_removed:
+            elif has_exited.get(key, True) and record.version <= version and Fact.REMOVED not in record.facts:
                 self._remove(key)
         for key in has_exited:
-            (self.records.get(key) or self._touch(key)).is_listed_as_exited = has_exited[key]
+            (self.apply if key in self.records else self._touch)(key, events.Listed(has_exited[key], {}))
         return sorted((key for key in has_exited if key not in unchanged), key=has_exited.__getitem__)
 
     def desired(self) -> tuple[dict[bytes, Labels], dict[str, str]]:
@@ -268,7 +269,8 @@ class Containers:
                 elif instance.state is State.FAILED:
                     problems[subject] = f"{instance.answer}, but its pod is announced as {holder.name}"
                 continue
-            is_unconfirmed = self.site.is_supervised and labels.needs_engine and not record.is_confirmed
+            is_doubted = record.knowledge is events.Knowledge.DOUBTED
+            is_unconfirmed = is_doubted and self.site.is_supervised and labels.needs_engine
             if objection := UNCONFIRMED if is_unconfirmed else labels.objection:
                 # It is registered as failed, so that `kvctl services` shows the reason.
                 problems[subject] = objection
@@ -294,15 +296,15 @@ class Containers:
         if self.site != self._drafted_for:
             self._drafted_for = copy(self.site)
             for record in self.records.values():
-                record.drafts.clear()
+                record.container.drafts.clear()
         for record in self.running():
             for prefix in record.container.services:
-                if (key := (prefix, self._service(record.container, prefix))) not in record.drafts:
+                if (key := (prefix, self._service(record.container, prefix))) not in record.container.drafts:
                     try:
-                        record.drafts[key] = self._draft(record.container, prefix)
+                        record.container.drafts[key] = self._draft(record.container, prefix)
                     except (InvalidLabel, InvalidInstance) as error:
-                        record.drafts[key] = str(error)
-                yield record, prefix, record.drafts[key]
+                        record.container.drafts[key] = str(error)
+                yield record, prefix, record.container.drafts[key]
 
     def _origin(self, container: Container) -> Origin:
         name = container.labels.get("com.docker.compose.service", container.name)
@@ -355,11 +357,12 @@ class Containers:
             objection=self.site.objection(container, address),
         )
 
-    def _touch(self, container_id: str) -> Record:
-        """Returns a container's record, which is created if necessary, with a new version."""
+    def _touch(self, container_id: str, event: events.Change | None = None) -> Record:
+        """Returns a container's record, which is created if necessary, with a new version and after an event."""
+        self.last_version += 1
         record = self.records.get(container_id) or Record(sketch(container_id, {}))
-        self.records[container_id] = record
-        record.version = self.last_version = self.last_version + 1
+        record = record.apply(events.Noted(version=self.last_version), self.now)
+        record = self.records[container_id] = record.apply(event, self.now) if event else record
         return record
 
     def _remove(self, container_id: str) -> None:
@@ -368,7 +371,7 @@ class Containers:
         if record is None or not (record.container.labels or record.error):
             return
         self._has_changed = True
-        container, record.is_removed, record.error = record.container, True, ""
+        container, record = record.container, record.apply(Fact.REMOVED, self.now)
         # Without a description, only a unit's container is known not to be a one-off command.
         vanishes = container.vanishes if record.is_described else "PODMAN_SYSTEMD_UNIT" in container.labels
         is_server = not (container.exclusion or container.doubtful_services)
@@ -378,11 +381,12 @@ class Containers:
 
     def _forget_crashes(self) -> None:
         """Forgets each removed container whose name or routes a running container or a later crash has taken over."""
-        removed = [each.container for each in reversed(self.records.values()) if each.is_removed]
+        removed = [each.container for each in reversed(self.records.values()) if Fact.REMOVED in each.facts]
         taken = {key for each in self.running() for key in (each.container.name, *each.container.routes)}
         for count, container in enumerate(removed):
             if count >= OUTAGES_MAX or container.name in taken or taken.issuperset(container.routes):
                 del self.records[container.id]
-                for record in self.records.values():
-                    record.follows_crash |= record.container.name == container.name
+                for key, record in self.records.items():
+                    if record.container.name == container.name:
+                        self.apply(key, Fact.FOLLOWS_CRASH)
             taken |= {container.name, *container.routes}

@@ -16,6 +16,7 @@ from kvstore.services.readiness.docker.healthcheck import Health, interval_s, re
 from kvstore.services.readiness.docker.kinds import doubtful_services, exclusion
 from kvstore.services.readiness.docker.labels import (
     PREFIX,
+    Labels,
     read_identity,
     service_prefixes,
     unknown_label_lines,
@@ -90,6 +91,8 @@ class Container:
     healthcheck_interval_s: float
     pid: int  # of the main process, in the engine's PID namespace
     interfaces: Mapping[str, str] = field(default_factory=dict)  # network name -> the host's veth interface
+    # The result of parsing each label prefix for a service name, or the error. A changed container has none.
+    drafts: dict[tuple[str, str], Labels | str] = field(default_factory=dict, init=False, compare=False)
 
     @cached_property
     def services(self) -> dict[str, Instance | None]:

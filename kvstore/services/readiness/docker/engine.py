@@ -25,7 +25,7 @@ from kvstore.services.readiness.docker.event_stream import EventStream
 from kvstore.services.readiness.docker.habits import PODMAN
 from kvstore.services.readiness.docker.healthcheck import read_health, unix_time
 from kvstore.services.readiness.docker.labels import is_labeled, service_prefixes
-from kvstore.services.readiness.docker.record import Run
+from kvstore.services.readiness.docker.record import Fact, Listed, Noted, Record
 from kvstore.services.readiness.docker.veth import find_interface
 from kvstore.services.readiness.own_address import is_own_address, resolve
 from kvstore.shared.backoff import Backoff
@@ -97,8 +97,8 @@ class Engine:
     @property
     def is_inspecting(self) -> bool:
         """Whether a container that may be running awaits its inspection."""
-        records = self._containers.records
-        return any(key in records and not records[key].is_listed_as_exited for key in self._inspecting)
+        inspected = (record for key, record in self._containers.records.items() if key in self._inspecting)
+        return any(Fact.LISTED_AS_EXITED not in record.facts for record in inspected)
 
     async def run(self) -> None:
         clock = asyncio.get_running_loop().time
@@ -115,8 +115,8 @@ class Engine:
             is_busy = was_late and self._name == "Podman"
             remedy = _BUSY_PODMAN_REMEDY if is_busy else f"{_REMEDIES[self._name]}, and {_MOUNT_REMEDY}"
             self.problem = f"cannot watch the {self._name} engine ({problem}); {remedy}"
-            for record in self._containers.records.values():
-                record.may_lack_events = True
+            for key, record in self._containers.records.items():
+                self._containers.apply(key, Fact.STREAM_INTERRUPTED)
                 self._containers.doubt(record, has_interface)
             self._notify()
             if clock() - started_at >= STABLE_S:
@@ -263,8 +263,7 @@ class Engine:
                 has_exited[each["Id"]] = each.get("State") in ("exited", "created", "dead")
         tasks = {key: self._start_inspection(key) for key in self._containers.apply_list(has_exited, version)}
         for each in listed:
-            if record := self._containers.records.get(each["Id"]):
-                record.apply_list_entry(each)
+            self._containers.apply(each["Id"], Listed(has_exited.get(each["Id"], False), each))
         running = [task for key, task in tasks.items() if not has_exited[key]]
         if len(running) != self._logged_count:
             self._logged_count = len(running)
@@ -300,32 +299,31 @@ class Engine:
     def _fail_inspection(self, container_id: str, error: Exception) -> None:
         record = self._containers.records.get(container_id)
         is_only_late = isinstance(error, TimeoutError) and self._events.is_working
-        if record is None or (is_only_late and record.is_running and not record.is_readdressed):
+        if record is None or (is_only_late and record.is_running and Fact.READDRESSED not in record.facts):
             return  # The events show that the container is gone, or still runs at its address.
-        if not record.is_described:
-            reason = _first_error_message(error)
-            record.error = f"the engine cannot inspect it ({reason}): restart or remove it"
-        self._containers.doubt(record, has_interface)
+        problem = f"the engine cannot inspect it ({_first_error_message(error)}): restart or remove it"
+        self._containers.doubt(record, has_interface, problem)
         self._notify()
 
     async def _inspect(self, container_id: str) -> bool:
         """Applies the container's description. Returns False if the container has changed meanwhile."""
         if (record := self._containers.records.get(container_id)) is None:
             return True
-        version = record.version
+        image = record.image
         network = document = await _describe(self._docker, container_id)
         while network is not None and (other := network_container(network)):
             network = await _describe(self._docker, other)
-        if document and document.get("Image") and record.image is None:
-            record.image = await self._optional(f"/images/{document['Image']}/json")
+        if document and document.get("Image") and image is None:
+            image = await self._optional(f"/images/{document['Image']}/json")
+            self._containers.apply(container_id, Noted(image=image))
         interfaces: dict[str, str] | None = {}
         if document and network and service_prefixes((document.get("Config") or {}).get("Labels") or {}):
-            interfaces = await self._find_interfaces(network, record.run)
+            interfaces = await self._find_interfaces(network, record)
         return interfaces is not None and self._containers.apply_description(
-            container_id, document, version, network, record.image, interfaces
+            container_id, document, record.version, network, image, interfaces
         )
 
-    async def _find_interfaces(self, document: Mapping[str, Any], run: Run) -> dict[str, str] | None:
+    async def _find_interfaces(self, document: Mapping[str, Any], record: Record) -> dict[str, str] | None:
         """Returns a container's veth interfaces by network, or None if its networks have changed meanwhile."""
         site, endpoints, found = self._containers.site, _endpoints(document), {}
         # A bridge of this network namespace belongs neither to a remote engine nor to a rootless one.
@@ -334,15 +332,16 @@ class Engine:
         async with self._networks_lock:  # The container's network may be new.
             bridges = site.bridges
         for name, (endpoint_id, ip, mac) in endpoints.items():
-            is_unknown = name in bridges and endpoint_id not in run.veths
+            is_unknown = name in bridges and endpoint_id not in record.run.veths
             if is_unknown and (interface := await find_interface(bridges[name], ip, mac)):
                 found[endpoint_id] = interface
         # Docker reuses MAC addresses too. The interface is this container's only if the container had the address
         # both before and after the search.
         if found and _endpoints(await _describe(self._docker, document["Id"]) or {}) != endpoints:
             return None
-        run.veths |= found
-        return {name: run.veths[key] for name, (key, _, _) in endpoints.items() if key in run.veths}
+        veths = {**record.run.veths, **found}
+        self._containers.apply(record.container.id, Noted(veths=veths))
+        return {name: veths[key] for name, (key, _, _) in endpoints.items() if key in veths}
 
 
 def _endpoints(document: Mapping[str, Any]) -> dict[str, tuple[str, str, str]]:

@@ -8,15 +8,11 @@ from kvstore.services.readiness.docker.description import Container, Phase
 from kvstore.services.readiness.docker.habits import STOP_STATUSES, Habits
 from kvstore.services.readiness.docker.healthcheck import Verdict
 from kvstore.services.readiness.docker.labels import Labels
-from kvstore.services.readiness.docker.record import Record
+from kvstore.services.readiness.docker.record import Fact, Record
 from kvstore.shared.instance import State
 
 PROMPT_HEALTHCHECK_S = 5.0
 """A site waits for a HEALTHCHECK with at most this interval, because the proxy can hold requests for that long."""
-NEXT_PROBE_S = 7.0  # A probe is worth waiting for if it is due this soon. Docker's start interval is 5 s.
-HOLD_S = 20.0  # how long the built-in proxy holds requests by default
-HANDOVER_S = 1.5  # how long a container needs at most to reach the proxy after a deadline
-PROBE_RESULT_S = 3.0  # how long a probe that is due may take to show its result
 FAILED_START_S = 10.0  # A container that exits this soon was hardly stopped on purpose.
 GONE = None
 
@@ -56,24 +52,9 @@ def judge(record: Record, now: float, labels: Labels | None = None, has_replica:
         return Cause.NO_RESULT
     if labels.prefix + "check" in container.labels:
         return Cause.CHECK_DECIDES
-    if now < probe_deadline(record):
+    if record.awaits_probe(now):
         return Cause.PROBE_DUE
     return Cause.NO_RESULT if has_replica else Cause.CHECK_DECIDES
-
-
-def probe_deadline(record: Record) -> float:
-    """Returns the Unix time until which the probe after an early failure is awaited, or 0. The application may still
-    be warming up, which only that probe can tell. The wait never lets held requests expire."""
-    health, run, started_at = record.container.health, record.run, record.container.started_at
-    listening_since = run.listening_since or 0
-    deadline = min(health.due_at, listening_since + NEXT_PROBE_S) + PROBE_RESULT_S
-    is_soon = health.due_at <= listening_since + NEXT_PROBE_S and deadline <= started_at + HOLD_S
-    if health.verdict is Verdict.NO_RESULT:  # A first failure shows only at the next poll.
-        deadline = run.probed_at and run.probed_at + PROBE_RESULT_S
-    elif not record.has_failed_early or not (is_soon or health.pause_s <= NEXT_PROBE_S):
-        return 0.0
-    held_until = (run.gap_since or started_at) + HOLD_S
-    return min(deadline, held_until - HANDOVER_S) if listening_since < held_until else deadline
 
 
 def can_stand_in(container: Container, labels: Labels) -> bool:
@@ -89,7 +70,7 @@ def can_stand_in(container: Container, labels: Labels) -> bool:
 def severity(record: Record, cause: Cause, habits: Habits) -> str:
     """Rates a container that is gone. An "absence" is a problem only while its site is not served."""
     if cause is Cause.VANISHED and not habits.reports_stops:  # `npm start` exits with 1 on SIGTERM too.
-        is_looping = record.follows_crash and record.run.duration_s <= FAILED_START_S
+        is_looping = Fact.FOLLOWS_CRASH in record.facts and record.run.duration_s <= FAILED_START_S
         return "problem" if is_looping and "PODMAN_SYSTEMD_UNIT" in record.container.labels else "warning"
     if cause is Cause.CANNOT_START:
         return "problem" if record.container.always_restarts else "absence"
@@ -99,10 +80,10 @@ def severity(record: Record, cause: Cause, habits: Habits) -> str:
 
 def _judge_exit(record: Record) -> Cause:
     container, was_stopped = record.container, record.run.was_stopped
-    if container.start_error and not record.is_removed:
+    if container.start_error and Fact.REMOVED not in record.facts:
         return Cause.CANNOT_START
     if was_stopped is None:
         was_stopped = container.always_restarts or container.exit_code in STOP_STATUSES
     if was_stopped or container.exit_code == 0:
         return Cause.ENDED
-    return Cause.VANISHED if record.is_removed else Cause.CRASHED
+    return Cause.VANISHED if Fact.REMOVED in record.facts else Cause.CRASHED

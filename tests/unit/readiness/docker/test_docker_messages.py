@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvstore.services.readiness.docker.record import Listed
 from kvstore.shared.routes import Claim, RouteTable, parse_route
 from tests.support.fixtures.docker import document, event, labelled
 from tests.support.fixtures.docker_host import DockerHost
@@ -43,14 +44,15 @@ def test_a_description_without_a_name_and_labels(caplog, description):
 def test_a_container_that_is_only_listed_and_then_renamed(caplog):
     host = DockerHost()
     host.containers.apply_list({"a" * 64: False}, 0)
-    record = host.containers.records["a" * 64]
-    record.apply_list_entry({"Names": ["/other/alias", "/shop"], "Labels": {"kvstore.route": "shop.example"}})
-    record.error = "the engine cannot inspect it"
-    assert_reported(host, caplog, record.error)
+    entry = {"Names": ["/other/alias", "/shop"], "Labels": {"kvstore.route": "shop.example"}}
+    host.containers.apply("a" * 64, Listed(False, entry))
+    error = "the engine cannot inspect it"
+    host.containers.doubt(host.containers.records["a" * 64], lambda _: True, error)
+    assert_reported(host, caplog, error)
     rename = event("rename")
     rename["Actor"]["Attributes"]["name"] = "old-shop"
     host.containers.apply_event(rename)
-    assert_reported(host, caplog, record.error, name="old-shop")
+    assert_reported(host, caplog, error, name="old-shop")
 
 
 @pytest.mark.parametrize(("label", "value"), [("port", "http"), ("service", "no name"), ("network", "back")])

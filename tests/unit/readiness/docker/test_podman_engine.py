@@ -108,7 +108,7 @@ async def test_an_engine_without_a_working_stream_confirms_nothing(host, monkeyp
 
 
 async def test_a_result_that_is_recorded_after_its_events_is_found(host, monkeypatch):
-    monkeypatch.setattr("kvstore.services.readiness.docker.containers.PROBE_POLL_S", 60)
+    monkeypatch.setattr("kvstore.services.readiness.docker.record.PROBE_POLL_S", 60)
     await host.block_lists()
     host.start("c", healthcheck=healthcheck(retries=1))
     host.podman.probe("c", passes=True)
