@@ -45,11 +45,11 @@ class Follower:
     def __init__(self, files: HostFiles, certs: Path) -> None:
         self._files, self._certs = files, certs
         self._newcomers: list[str] = []  # the likely client URLs of members that do not vote yet
-        self.settled_view: View | None = None  # set if the last round has left nothing to do
         self._unit_users = UnitUsers(files)
 
-    async def follow(self, client: Client, state: HostState, supervisor: dict[str, Any]) -> None:
-        """Runs one round, given the supervisor's report or {}. Raises ClientError, HostsError and OSError."""
+    async def follow(self, client: Client, state: HostState, supervisor: dict[str, Any]) -> View | None:
+        """Runs one round, given the supervisor's report or {}. Returns the view if only a change needs another round.
+        Raises ClientError, HostsError and OSError."""
         view = await self._view(client, state)
         with self._files.locked():
             # `kvctl host adopt` may have moved the member since the round began.
@@ -58,6 +58,7 @@ class Follower:
         if unit_identities.unit_directory():
             await self._unit_users.provide()
             unit_identities.publish(self._files.path)
+        return None
 
     async def probe_if_due(self, client: Client, state: HostState) -> None:
         """Makes the comparisons with the members that fall between two rounds. Raises like follow()."""
@@ -105,8 +106,7 @@ class ManagedFollower(Follower):
         self._health, self._presence = health, presence
         self._probe_due_at = 0.0
 
-    async def follow(self, client: Client, state: HostState, supervisor: dict[str, Any]) -> None:
-        self.settled_view = None
+    async def follow(self, client: Client, state: HostState, supervisor: dict[str, Any]) -> View | None:
         files, is_probe_due = self._files, time.monotonic() >= self._probe_due_at
         if is_probe_due:
             await self._probe_members(state)
@@ -114,7 +114,7 @@ class ManagedFollower(Follower):
         if is_probe_due:  # A host that cannot follow its cluster probes in every round.
             self._probe_due_at = time.monotonic() + (MEMBER_PROBE_S if state.member else PROBE_S)
         if state != files.state():  # `kvctl host adopt` has written newer files meanwhile.
-            return
+            return None
         cluster = view.fleet.managed()
         self._save_endpoints(view, state)
         had_member = bool(state.member)
@@ -152,7 +152,8 @@ class ManagedFollower(Follower):
             has_role = bool(state.member) or (is_plain and not files.has_member_data)
             is_own_view = view.endpoint == client.caller.choice.pinned.name
             if is_healthy and has_role and is_own_view and not _needs_enrollment(state, view):
-                self.settled_view = view
+                return view
+        return None
 
     async def probe_if_due(self, client: Client, state: HostState) -> None:
         if time.monotonic() >= self._probe_due_at:

@@ -74,30 +74,31 @@ class Health:
         try:
             yield
         except Exception as error:
-            problem = f"cannot {job}: {' '.join(str(error).split()) or type(error).__name__}"
-            now = time.monotonic()
-            since, _, _, unreachable_at = self._failures.get(job, _Failure(now, "", False, -math.inf))
-            if isinstance(error, Unreachable) and not error.by_tls:
-                unreachable_at = now
-            # A member that keeps exiting, as on a full disk, can interrupt a handshake, which looks like a rejection.
-            may_be_restart = isinstance(error, Unreachable) and now - unreachable_at < TOLERANCE_S
-            is_rejection = _is_rejection(error) and not may_be_restart
-            if "not yet valid" in problem:
-                problem += (
-                    "; check the hosts' clocks, and if they are right, see `kvctl host recover --new-ca`"
-                )
-            elif is_rejection:
-                problem = (
-                    f"the cluster rejects this host ({problem}); if the host was removed, or has missed a CA rotation "
-                    "or a restore, restart `kvctl up` with a new join token"
-                )
-            self._failures[job] = _Failure(since, problem, is_rejection, unreachable_at)
-            is_bug = not isinstance(error, _EXPECTED)
-            if (is_bug or time.monotonic() - since >= TOLERANCE_S) and self._logged.get(job) != problem:
-                self._logged[job] = problem
-                log.warning("%s", problem, exc_info=is_bug)
+            self.fail(job, error)
         else:
             self.clear(job)
+
+    def fail(self, job: str, error: Exception) -> None:
+        problem = f"cannot {job}: {' '.join(str(error).split()) or type(error).__name__}"
+        now = time.monotonic()
+        since, _, _, unreachable_at = self._failures.get(job, _Failure(now, "", False, -math.inf))
+        if isinstance(error, Unreachable) and not error.by_tls:
+            unreachable_at = now
+        # A member that keeps exiting, as on a full disk, can interrupt a handshake, which looks like a rejection.
+        may_be_restart = isinstance(error, Unreachable) and now - unreachable_at < TOLERANCE_S
+        is_rejection = _is_rejection(error) and not may_be_restart
+        if "not yet valid" in problem:
+            problem += "; check the hosts' clocks, and if they are right, see `kvctl host recover --new-ca`"
+        elif is_rejection:
+            problem = (
+                f"the cluster rejects this host ({problem}); if the host was removed, or has missed a CA rotation "
+                "or a restore, restart `kvctl up` with a new join token"
+            )
+        self._failures[job] = _Failure(since, problem, is_rejection, unreachable_at)
+        is_bug = not isinstance(error, _EXPECTED)
+        if (is_bug or time.monotonic() - since >= TOLERANCE_S) and self._logged.get(job) != problem:
+            self._logged[job] = problem
+            log.warning("%s", problem, exc_info=error if is_bug else None)
 
 
 def _is_rejection(error: Exception) -> bool:

@@ -12,21 +12,20 @@ import json
 import logging
 import random
 import time
-from collections.abc import Awaitable, Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-from kvstore.hosts.records import Refused
+from kvstore.client import Client
+from kvstore.hosts.records import Refused, Unavailable
 from kvstore.shared.system import sd_notify
 from kvstore.up import layout
 from kvstore.up.agent import findings
-from kvstore.up.agent.changes import stamp, until_tick_s
 from kvstore.up.agent.follower import Follower, ManagedFollower
 from kvstore.up.agent.health import FOLLOW, Health
-from kvstore.up.agent.idle import Idle
+from kvstore.up.agent.jobs import RECONCILE_S, Changes, Job, run_job, until_tick_s
+from kvstore.up.agent.member_news import Subscriber
 from kvstore.up.agent.presence import Presence
-from kvstore.up.agent.view import following_client
+from kvstore.up.agent.view import View, followed_keys, following_client
 from kvstore.up.decisions import MEMBER
 from kvstore.up.files import HostFiles
 from kvstore.up.kinds import ANNOUNCER_USER, Host, Managed, identify
@@ -39,6 +38,8 @@ ROUND_S = 1.5
 longer to start, so every host hears of it in time."""
 INSPECTION_S = 4.5
 """The seconds between two searches for findings on an idle plain host."""
+TIMEOUT_S = 2.0
+"""The most seconds for the requests of one tick, which delay the search for other members."""
 
 log = logging.getLogger(__name__)
 
@@ -47,126 +48,152 @@ class Agent:
     """The agent of the host whose directory is `path`."""
 
     def __init__(self, path: Path, *, has_own_process: bool) -> None:
-        self._files, self._has_own_process = HostFiles(path), has_own_process
-        self._health, self._presence = Health(), Presence()
-        self._has_followed = False
-        self._inspected_at = 0.0
-        # The supervisor changes its lock file as soon as a part, the archive or a member's link fails.
-        self._stamped_paths = [
-            path / name for name in (layout.LOCK, layout.STATE, layout.ENDPOINTS, layout.SETTINGS)
-        ]
+        self.files, self._has_own_process = HostFiles(path), has_own_process
+        self.health, self.presence = Health(), Presence()
+        self.has_followed = False
 
     async def run(self) -> None:
         """Runs until it is canceled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._send_heartbeats())
             while True:
-                with self._health.attempt(FOLLOW):
+                with self.health.attempt(FOLLOW):
                     await self._run_in_role()
                     continue
                 await asyncio.sleep(ROUND_S)
 
     async def _send_heartbeats(self) -> None:
         while True:
-            self._notify()
+            self.notify()
             await asyncio.sleep(until_tick_s())
 
-    def _notify(self) -> None:
-        lines = [f"X_FINDINGS={json.dumps(self._health.findings)}"]
+    def notify(self) -> None:
+        lines = [f"X_FINDINGS={json.dumps(self.health.findings)}"]
         if self._has_own_process:
-            lines += ["WATCHDOG=1", "READY=1"] if self._has_followed else ["WATCHDOG=1"]
-        if self._has_followed or self._health.problem:
-            lines.append(f"X_AGENT={self._health.problem}")
+            lines += ["WATCHDOG=1", "READY=1"] if self.has_followed else ["WATCHDOG=1"]
+        if self.has_followed or self.health.problem:
+            lines.append(f"X_AGENT={self.health.problem}")
         with contextlib.suppress(OSError):
             sd_notify.send("\n".join(lines).encode(errors="replace"))
 
     async def _run_in_role(self) -> None:
         """Runs rounds until the host's ID or member changes."""
-        files = self._files
+        files = self.files
         first, host = files.state(), identify(files.path)
         certs = Path(host.identity(ANNOUNCER_USER))
         follower = Follower(files, certs)
         if isinstance(host, Managed):
-            follower = ManagedFollower(files, certs, self._health, self._presence)
+            follower = ManagedFollower(files, certs, self.health, self.presence)
         async with contextlib.AsyncExitStack() as stack:
             client = await stack.enter_async_context(following_client(files, certs))
-            idle = Idle(client, first.id, self._presence)
-            stack.push_async_callback(idle.stop)
             if first.member:
                 from kvstore.up.agent.member_duties import MemberDuties
 
-                duties = asyncio.create_task(MemberDuties(files, first, self._health).run())
+                duties = asyncio.create_task(MemberDuties(files, first, self.health).run())
                 stack.push_async_callback(asyncio.wait, [duties])
                 stack.callback(duties.cancel)
-            while ((state := files.state()).id, state.member_id) == (first.id, first.member_id):
-                stamps = self._stamps()
-                supervisor = await self._ask_supervisor()
-                self._inspect(host, supervisor)
-                with self._health.attempt(FOLLOW):
-                    await follower.follow(client, state, supervisor)
-                    self._has_followed = True
-                with self._health.attempt("join the cluster"):
-                    if await self._clear_away_member(host):
-                        await self._join(host)
-                self._notify()
-                view = follower.settled_view
-                if view and supervisor.get("status") == "ready" and not self._health.has_failures:
-                    with self._health.attempt(FOLLOW):
-                        probe = partial(follower.probe_if_due, client, state)
-                        await idle.wait(view, self._change_detector(host, state, supervisor, stamps, probe))
-                else:
-                    await idle.stop()
-                    await asyncio.sleep(ROUND_S * random.uniform(0.8, 1.2))
+            rounds = _Rounds(self, client, host, first, follower)
+            stack.push_async_callback(rounds.members.stop)
+            await run_job(rounds.job(), client, self.health, rounds.has_same_role)
 
-    def _stamps(self) -> list[object]:
-        return list(map(stamp, self._stamped_paths))
 
-    def _inspect(self, host: Host, supervisor: dict[str, Any]) -> None:
-        member = part_of(supervisor, MEMBER)
+class _Rounds:
+    """The rounds of a host in one role. Between rounds, a healthy managed host only renews its lease."""
+
+    _view: View  # what the last round has read; set before the first poll
+
+    def __init__(
+        self, agent: Agent, client: Client, host: Host, state: HostState, follower: Follower
+    ) -> None:
+        self._agent, self._files, self._health = agent, agent.files, agent.health
+        self._client, self._host, self._state, self._follower = client, host, state, follower
+        self._wake = asyncio.Event()
+        self.members = Subscriber(client, self._wake)
+        self._supervisor: dict[str, Any] = {}
+        self._reported: list[str] = []
+        self._inspected_at, self._had_address = 0.0, False
+
+    def job(self) -> Job:
+        # The supervisor changes its lock file as soon as a part, the archive or a member's link fails.
+        names = layout.LOCK, layout.STATE, layout.ENDPOINTS, layout.SETTINGS
+        return Job(
+            name=FOLLOW,
+            keys=followed_keys(self._state.id),
+            files=[self._files.path / name for name in names],
+            period_s=RECONCILE_S,
+            poll=self._poll,
+            run=self._run,
+            retry_s=lambda: ROUND_S * random.uniform(0.8, 1.2),
+            wake=self._wake,
+        )
+
+    def has_same_role(self) -> bool:
+        """Reads the state for the next round, and returns whether the host still has the same ID and member."""
+        before, self._state = self._state, self._files.state()
+        return (before.id, before.member_id) == (self._state.id, self._state.member_id)
+
+    async def _run(self) -> int | None:
+        view, self._supervisor = None, {}
+        with contextlib.suppress(OSError):  # The supervisor does not respond.
+            self._supervisor = await asyncio.to_thread(query, str(self._files.path))
+        self._inspect()
+        with self._health.attempt(FOLLOW):
+            view = await self._follower.follow(self._client, self._state, self._supervisor)
+            self._agent.has_followed = True
+        with self._health.attempt("join the cluster"):
+            if await self._clear_away_member():
+                await self._join()
+        self._agent.notify()
+        if not view or self._supervisor.get("status") != "ready" or self._health.has_failures:
+            await self.members.stop()
+            return None
+        self._view, self._reported = view, self._health.findings
+        self._had_address = not address.is_foreign(self._state.address)
+        return view.fleet.revision
+
+    async def _poll(self, changes: Changes) -> bool:
+        client, is_interrupted = self._client, not changes.is_watching()
+        if not is_interrupted and await self._has_host_changed():
+            return True
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                if is_interrupted:
+                    # A member ends its watches seconds after a loss of quorum, and a round takes 7 s more to fail.
+                    await client.members()
+                    return True
+                is_current = await self.members.is_current(self._view.members)
+                return not (is_current and await self._agent.presence.lease.renew(client))
+        except TimeoutError:
+            raise Unavailable(f"{self._view.endpoint} has stopped responding") from None
+
+    async def _has_host_changed(self) -> bool:
+        """Returns whether the host has a failure or other findings than it has reported, or has lost its address."""
+        if self._health.has_failures:
+            return True
+        await self._follower.probe_if_due(self._client, self._state)
+        if time.monotonic() - self._inspected_at >= (ROUND_S if self._state.member else INSPECTION_S):
+            self._inspect()
+            if self._had_address and address.is_foreign(self._state.address):
+                return True
+        return self._reported != self._health.findings
+
+    def _inspect(self) -> None:
+        member = part_of(self._supervisor, MEMBER)
         self._health.find("backup", findings.backup_problem(member))
         self._health.find("links", member.get("details", {}).get("link_problem", ""))
-        self._health.find("CA", findings.ca_problem(host))
+        self._health.find("CA", findings.ca_problem(self._host))
         self._inspected_at = time.monotonic()
 
-    def _change_detector(
-        self,
-        host: Host,
-        state: HostState,
-        supervisor: dict[str, Any],
-        stamps: list[object],
-        probe: Callable[[], Awaitable[None]],
-    ) -> Callable[[], Awaitable[bool]]:
-        """Returns a function that tells whether the host's files, parts or findings have changed since its round."""
-        reported, had_address = self._health.findings, not address.is_foreign(state.address)
-
-        async def has_changed() -> bool:
-            if stamps != self._stamps() or self._health.has_failures:
-                return True
-            await probe()
-            if time.monotonic() - self._inspected_at >= (ROUND_S if state.member else INSPECTION_S):
-                self._inspect(host, supervisor)
-                if had_address and address.is_foreign(state.address):
-                    return True
-            return reported != self._health.findings
-
-        return has_changed
-
-    async def _ask_supervisor(self) -> dict[str, Any]:
-        """Returns the supervisor's report, or {} if it does not respond."""
-        with contextlib.suppress(OSError):
-            return await asyncio.to_thread(query, str(self._files.path))
-        return {}
-
-    async def _clear_away_member(self, host: Host) -> bool:
+    async def _clear_away_member(self) -> bool:
         """Sets the data of a former member aside. Returns False while that member is still running."""
         files = self._files
-        if isinstance(host, Managed) and not files.state().member and files.has_member_data:
+        if isinstance(self._host, Managed) and not files.state().member and files.has_member_data:
             if part_of(await asyncio.to_thread(query, str(files.path)), MEMBER):
                 return False
             log.warning("moved the former member's data to %s", files.set_member_data_aside())
         return True
 
-    async def _join(self, host: Host) -> None:
+    async def _join(self) -> None:
         """Repeats a join that has failed at the host's start."""
         if pending := layout.read_object(self._files.path, layout.PENDING_JOIN):
             from kvstore.up.managed import join
@@ -175,7 +202,7 @@ class Agent:
                 state = await join.attempt(self._files, join.Join(**pending))
                 log.info("joined the cluster as %s", state.name)
             except Refused as error:
-                if not isinstance(host, Managed) or self._health.is_failing(FOLLOW):
+                if not isinstance(self._host, Managed) or self._health.is_failing(FOLLOW):
                     raise
                 log.warning("ignoring the join token: %s", error)
                 self._files.remove(layout.PENDING_JOIN)

@@ -9,17 +9,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from kvstore.client import Client
 from kvstore.hosts import quorum, store, users
-from kvstore.hosts.records import MEMBER_LISTS, ROOT, Unavailable
+from kvstore.hosts.records import ROOT, Unavailable
 from kvstore.hosts.registrar import Registrar
 from kvstore.up import layout, status
-from kvstore.up.agent.changes import RECONCILE_S, Changes, stamp, until_tick_s
 from kvstore.up.agent.health import Health
-from kvstore.up.agent.member_news import Publisher
+from kvstore.up.agent.jobs import RECONCILE_S, Changes, Job, run_job, until_tick_s
+from kvstore.up.agent.member_news import publishing
 from kvstore.up.agent.view import following_client
 from kvstore.up.decisions import MEMBER
 from kvstore.up.files import HostFiles
@@ -30,12 +30,7 @@ RESTART_S = 60.0
 """The most seconds for which a restarting member keeps the others waiting."""
 ALERT_S = 5.0
 """The seconds for which a registrar looks for revocations after an event. A removal revokes with its next request."""
-_JOBS = _ENROLL, _UPKEEP, _ARCHIVE, _PUBLISH = (
-    "enroll other hosts",
-    "maintain the host records",
-    "apply the archive settings",
-    "publish the member list",
-)
+_ENROLL = "enroll other hosts"
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +38,20 @@ log = logging.getLogger(__name__)
 async def member_part(files: HostFiles) -> dict[str, Any]:
     """Returns the supervisor's report on the member, or {} if it runs none. Raises OSError."""
     return status.part_of(await asyncio.to_thread(status.query, str(files.path)), MEMBER)
+
+
+def _upkeep(client: Client, registrar: Registrar) -> Job:
+    async def run() -> int:
+        await registrar.upkeep()
+        return registrar.revision
+
+    async def poll(changes: Changes) -> bool:
+        if changes.is_pending or time.time() >= registrar.idle_until_s:
+            return True
+        is_alert = time.monotonic() < changes.changed_at + ALERT_S
+        return is_alert and await users.revoked(client) != registrar.revoked
+
+    return Job(name="maintain the host records", keys=[ROOT], period_s=RECONCILE_S, poll=poll, run=run)
 
 
 class MemberDuties:
@@ -55,16 +64,12 @@ class MemberDuties:
 
     async def run(self) -> None:
         try:
-            await self._repeat(_ENROLL, self._serve)
+            while True:
+                with self._health.attempt(_ENROLL):
+                    await self._serve()
+                await asyncio.sleep(until_tick_s())
         finally:
-            for job in _JOBS:
-                self._health.clear(job)
-
-    async def _repeat(self, job: str, action: Callable[[], Awaitable[object]]) -> None:
-        while True:
-            with self._health.attempt(job):
-                await action()
-            await asyncio.sleep(until_tick_s())
+            self._health.clear(_ENROLL)
 
     async def _serve(self) -> None:
         files = self._files
@@ -78,77 +83,22 @@ class MemberDuties:
             )
             async with registrar.serving(str(files.path / layout.REGISTRAR)), asyncio.TaskGroup() as group:
                 self._health.clear(_ENROLL)
-                group.create_task(self._keep_records(client, registrar))
-                group.create_task(self._keep_archive(client))
-                group.create_task(self._keep_member_list(client))
+                publisher = publishing(client, files, self._host_id)
+                for job in (_upkeep(client, registrar), self._archiving(client), publisher):
+                    group.create_task(self._run_job(job, client))
 
-    async def _on_change(
-        self,
-        job: str,
-        changes: Changes,
-        action: Callable[[], Awaitable[int]],
-        is_due: Callable[[], Awaitable[bool]],
-    ) -> None:
-        """Runs `action` after a change or a failure, and when it is due. It returns the revision that it has read."""
-        reconcile_at = 0.0
-
-        async def step() -> None:
-            nonlocal reconcile_at
-            try:
-                if await is_due() or changes.is_pending or time.monotonic() >= reconcile_at:
-                    await changes.watch_after(await action())
-                    reconcile_at = time.monotonic() + RECONCILE_S
-            except Exception:
-                await changes.stop()
-                raise
-
+    async def _run_job(self, job: Job, client: Client) -> None:
         try:
-            await self._repeat(job, step)
+            await run_job(job, client, self._health)
         finally:
-            await changes.stop()
+            self._health.clear(job.name)  # A host without a member no longer has this job.
 
-    async def _keep_records(self, client: Client, registrar: Registrar) -> None:
-        changes = Changes(client, [ROOT])
+    def _archiving(self, client: Client) -> Job:
+        async def poll(_: Changes) -> bool:
+            return not (self._files.path / layout.ARCHIVE_SEEN).exists()
 
-        async def upkeep() -> int:
-            await registrar.upkeep()
-            return registrar.revision
-
-        async def is_due() -> bool:
-            if changes.is_pending or time.time() >= registrar.idle_until_s:
-                return True
-            is_alert = time.monotonic() < changes.changed_at + ALERT_S
-            return is_alert and await users.revoked(client) != registrar.revoked
-
-        await self._on_change(_UPKEEP, changes, upkeep, is_due)
-
-    async def _keep_archive(self, client: Client) -> None:
-        seen_path = self._files.path / layout.ARCHIVE_SEEN
-
-        async def is_due() -> bool:
-            return not seen_path.exists()
-
-        changes = Changes(client, [store.ARCHIVE_KEY])
-        await self._on_change(_ARCHIVE, changes, lambda: self._follow_archive(client), is_due)
-
-    async def _keep_member_list(self, client: Client) -> None:
-        publisher, saved_path = Publisher(client, self._host_id), self._files.path / layout.LAST_MEMBERS
-        published: object = None
-
-        async def publish() -> int:
-            nonlocal published
-            published = stamp(saved_path)
-            return await publisher.publish()
-
-        async def is_due() -> bool:
-            # The member saves each new list, but only while it works.
-            return (
-                not await publisher.renew()
-                or stamp(saved_path) != published
-                or self._files.read(layout.LOCK) != "ready\n"
-            )
-
-        await self._on_change(_PUBLISH, Changes(client, [MEMBER_LISTS + self._host_id]), publish, is_due)
+        name, run = "apply the archive settings", partial(self._follow_archive, client)
+        return Job(name=name, keys=[store.ARCHIVE_KEY], period_s=RECONCILE_S, poll=poll, run=run)
 
     async def _follow_archive(self, client: Client) -> int:
         files = self._files

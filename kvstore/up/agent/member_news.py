@@ -16,8 +16,10 @@ from kvstore.client.errors import LeaseNotFound, NoSpace, PermissionDenied, Quot
 from kvstore.client.results import Member
 from kvstore.client.rpc import methods
 from kvstore.hosts.records import MEMBER_LISTS
-from kvstore.up.agent.changes import RECONCILE_S, Changes
-from kvstore.up.agent.presence import RENEWAL_S, TTL_S
+from kvstore.up import layout
+from kvstore.up.agent.jobs import RECONCILE_S, Changes, Job
+from kvstore.up.agent.presence import Lease
+from kvstore.up.files import HostFiles
 
 
 def _digest(members: list[Member]) -> bytes:
@@ -25,40 +27,36 @@ def _digest(members: list[Member]) -> bytes:
     return hashlib.sha256(repr(fields).encode()).hexdigest().encode()
 
 
-class Publisher:
-    """Writes a member host's key with its administrator's client. Methods raise ClientError."""
+def publishing(client: Client, files: HostFiles, host_id: str) -> Job:
+    """Returns the job that keeps a member host's key equal to the member list, or deletes the key on a full store.
+    `client` is the host's administrator."""
+    from kvstore.hosts import users  # imported late, because a plain host does not need it
 
-    def __init__(self, client: Client, host_id: str) -> None:
-        self._client, self._key = client, MEMBER_LISTS + host_id
-        self._lease, self._renewed_at = 0, 0.0
+    key, lease = MEMBER_LISTS + host_id, Lease()
 
-    async def publish(self) -> int:
-        """Makes the key match the present member list, or deletes it on a full store. Returns the revision read."""
-        from kvstore.hosts import users  # imported late, because a plain host does not need it
-
-        client = self._client
-        stored, digest = await client.get(self._key), _digest(await client.members())
+    async def run() -> int:
+        has_lease = await lease.renew(client)
+        stored, digest = await client.get(key), _digest(await client.members())
         try:
-            if not self._lease:
+            if not has_lease:
                 await users.allow_member_lists(client)
-                self._lease, self._renewed_at = (await client.lease_grant(TTL_S)).id, time.monotonic()
-            if [(kv.value, kv.lease) for kv in stored.kvs] != [(digest, self._lease)]:
-                await client.put(self._key, digest, lease=self._lease)
+                await lease.grant(client)
+            if [(kv.value, kv.lease) for kv in stored.kvs] != [(digest, lease.id)]:
+                await client.put(key, digest, lease=lease.id)
         except (NoSpace, QuotaExceeded, LeaseNotFound):
-            self._lease = 0
+            lease.id = 0
             if stored.kvs:
-                await client.delete(self._key)
+                await client.delete(key)
         return stored.revision
 
-    async def renew(self) -> bool:
-        """Renews the lease when that is due. Returns False if the key must be published again."""
-        if self._lease and (now := time.monotonic()) - self._renewed_at >= RENEWAL_S:
-            try:
-                await self._client.lease_keep_alive_once(self._lease)
-                self._renewed_at = now
-            except LeaseNotFound:
-                self._lease = 0
-        return bool(self._lease)
+    async def poll(_: Changes) -> bool:
+        # The member saves each new list, but only while it works.
+        return not await lease.renew(client) or files.read(layout.LOCK) != "ready\n"
+
+    saved = files.path / layout.LAST_MEMBERS
+    return Job(
+        name="publish the member list", keys=[key], files=[saved], period_s=RECONCILE_S, poll=poll, run=run
+    )
 
 
 class Subscriber:

@@ -55,12 +55,16 @@ def following_client(files: HostFiles, certs: Path) -> Client:
     return Client(followed(files.endpoints(), source), certs_dir=certs, wait_for_endpoints=False)
 
 
+def followed_keys(host_id: str) -> list[str]:
+    """Returns the keys that make up a managed host's view. The host's own status is the last."""
+    return [CLUSTER_KEY, SETTINGS_KEY, RECORDS + host_id, STATUSES + host_id]
+
+
 async def read_managed(client: Client, state: HostState) -> View:
     """Returns the present view. Raises ClientError, and Unavailable if the host must not follow what it has read."""
     members = await client.members()
     endpoint = client.caller.choice.pinned
-    keys = CLUSTER_KEY, SETTINGS_KEY, RECORDS + state.id, STATUSES + state.id
-    result = await client.txn(success=[Op.get(key) for key in keys])
+    result = await client.txn(success=[Op.get(key) for key in followed_keys(state.id)])
     *records, status = (response.kvs for response in result.responses if isinstance(response, RangeResult))
     fleet = Fleet.parse(((kv.key, kv.value) for kvs in records for kv in kvs), result.header.revision)
     if endpoint != client.caller.choice.pinned:  # The two responses could come from different generations.

@@ -5,10 +5,10 @@ import contextlib
 import time
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import pytest
 
+from kvstore.client import Client
 from kvstore.client.rpc import methods
 from kvstore.client.rpc.caller import Caller
 from kvstore.client.rpc.sources import source_of
@@ -19,9 +19,10 @@ from kvstore.services.readiness.docker import store_contact
 from kvstore.services.routing.builtin.startup import health
 from kvstore.shared.instance import ROOT
 from kvstore.up import layout
-from kvstore.up.agent import changes, idle, loop, member_duties, presence
-from kvstore.up.agent.health import Health
-from kvstore.up.agent.member_news import Publisher, Subscriber, _digest
+from kvstore.up.agent import jobs, loop, member_duties, member_news, presence
+from kvstore.up.agent.follower import ManagedFollower
+from kvstore.up.agent.health import FOLLOW, Health
+from kvstore.up.agent.member_news import Subscriber, _digest, publishing
 from kvstore.up.agent.view import following_client
 from kvstore.up.files import HostFiles
 from kvstore.up.managed import enrollment
@@ -61,12 +62,17 @@ async def web(site, monkeypatch):
     first.write(layout.LOCK, "ready\n")
     first.write_object(layout.ARCHIVE, {"password": "hunter2"})
     host = SimpleNamespace(files=files, id=state.id, supervisor={"status": "ready"}, requests=[], views=[])
-    send, wait = Caller._send, idle.Idle.wait
+    send, follow = Caller._send, ManagedFollower.follow
 
     def record(caller, endpoint, question, deadline):
         if source_of(caller.settings.endpoints):
             host.requests.append(question.method)
         return send(caller, endpoint, question, deadline)
+
+    async def record_view(*arguments):
+        if view := await follow(*arguments):
+            host.views.append(view)
+        return view
 
     async def is_quiet():
         host.requests.clear()
@@ -74,12 +80,13 @@ async def web(site, monkeypatch):
         return host.views and not host.requests
 
     monkeypatch.setattr(Caller, "_send", record)
-    monkeypatch.setattr(idle.Idle, "wait", lambda *given: host.views.append(given[1]) or wait(*given))
+    monkeypatch.setattr(ManagedFollower, "follow", record_view)
     monkeypatch.setattr(loop, "query", lambda _: host.supervisor)
-    for module, name in ((changes, "TICK_S"), (loop, "ROUND_S")):
+    for module, name in ((jobs, "TICK_S"), (loop, "ROUND_S")):
         monkeypatch.setattr(module, name, TICK_S)
-    for module, name in ((idle, "RECONCILE_S"), (member_duties, "RECONCILE_S"), (loop, "INSPECTION_S")):
-        monkeypatch.setattr(module, name, 1e6)
+    for module in (loop, member_duties, member_news):
+        monkeypatch.setattr(module, "RECONCILE_S", 1e6)
+    monkeypatch.setattr(loop, "INSPECTION_S", 1e6)
     monkeypatch.setattr(member_duties, "ALERT_S", 0)
     host.is_quiet = is_quiet
     async with (
@@ -133,7 +140,7 @@ async def test_a_new_member_is_followed(site, web, is_published):
     await site.admin.member_add(["https://127.0.0.2:1"], learner=True)
     await until(lambda: len(web.views[-1].members) == 2)
     if not is_published:  # An upgraded member host adds the permission.
-        await Publisher(site.admin, site.first.id).publish()
+        await publishing(site.admin, HostFiles(site.first.path), site.first.id).run()
         async with following_client(web.files, web.files.identity("host")) as client:
             assert (await client.get(MEMBER_LISTS, prefix=True)).kvs
 
@@ -190,15 +197,16 @@ async def test_an_idle_announcer_notices_a_failure_without_polling(site, web, mo
 
 
 @pytest.mark.parametrize("has_quorum", [True, False])
-async def test_an_interrupted_watch_is_a_failure_only_without_a_quorum(site, monkeypatch, has_quorum):
-    view = SimpleNamespace(fleet=await site.fleet(), endpoint=site.url)
-    monkeypatch.setattr(changes.Changes, "_read", AsyncMock())  # Every watch ends immediately.
-    monkeypatch.setattr(changes, "TICK_S", TICK_S)
-    monkeypatch.setattr(idle, "TIMEOUT_S", 20 if has_quorum else TICK_S)
+async def test_an_interrupted_watch_is_a_failure_only_without_a_quorum(web, monkeypatch, has_quorum):
+    failures, fail = [], Health.fail
+    monkeypatch.setattr(Health, "fail", lambda *given: failures.append(given[1:]) or fail(*given))
+    monkeypatch.setattr(loop, "TIMEOUT_S", 20 if has_quorum else TICK_S)
     if not has_quorum:
-        monkeypatch.setattr(site.admin, "members", asyncio.Event().wait)
-    with contextlib.nullcontext() if has_quorum else pytest.raises(Unavailable):
-        await idle.Idle(site.admin, site.first.id, presence.Presence()).wait(view, AsyncMock())
+        monkeypatch.setattr(Client, "members", lambda _: asyncio.Event().wait())
+    web.views.clear()
+    monkeypatch.setattr(jobs.Changes, "is_watching", lambda _: False)
+    await until(lambda: web.views or failures)
+    assert [(job, type(error)) for job, error in failures] == ([] if has_quorum else [(FOLLOW, Unavailable)])
 
 
 async def test_an_idle_host_stays_present_and_a_dead_one_does_not(site, web, monkeypatch):

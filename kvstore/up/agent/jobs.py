@@ -1,6 +1,6 @@
-"""Tells a loop that reads the store when it must read again.
+"""Runs a job of the agent again after a change, after a failure, or after its period.
 
-Invariant: a change after the loop's last read is never missed, because an interrupted watch counts as a change.
+Invariant: a change after the job's last read is never missed, because an interrupted watch counts as a change.
 """
 
 from __future__ import annotations
@@ -8,18 +8,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import random
 import time
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from kvstore.client import Client, ClientError
 from kvstore.client.watch import Resumed, Watch, end_on_resume
 from kvstore.shared.system import ticks
+from kvstore.up.agent.health import Health
 
 RECONCILE_S = 60.0
 """The most seconds between two reads, as a safety net for changes that cause no event."""
 TICK_S = 1.0
 """The seconds between two looks at the host's own state, which cost no request."""
+SPREAD_S = 0.4
+"""The most seconds between an event and its run, so that the hosts of a fleet do not all read at the same moment."""
 
 
 def until_tick_s() -> float:
@@ -27,7 +32,68 @@ def until_tick_s() -> float:
     return ticks.until_next_s(TICK_S)
 
 
-def stamp(path: Path) -> object:
+@dataclass(frozen=True, kw_only=True)
+class Job:
+    """Work of the agent, and everything that makes it run again."""
+
+    name: str  # completes the words "cannot …"
+    run: Callable[[], Awaitable[int | None]]  # returns the revision that it has read, or None if work is left
+    keys: Sequence[str]
+    files: Sequence[Path] = ()
+    period_s: float
+    poll: Callable[[Changes], Awaitable[bool]]  # returns at each tick whether anything else needs a run
+    retry_s: Callable[[], float] = until_tick_s  # the delay after a failure, or if work is left
+    wake: asyncio.Event | None = None  # Without it, changes wait for the next tick, and share one run.
+
+
+async def run_job(
+    job: Job, client: Client, health: Health, is_wanted: Callable[[], bool] = lambda: True
+) -> None:
+    """Runs the job whenever it is due, and records its failures. `is_wanted` is asked before each run."""
+    changes = Changes(client, job.keys, job.wake)
+    try:
+        while is_wanted():
+            stamps, revision = list(map(_stamp, job.files)), None
+            try:
+                revision = await job.run()
+            except Exception as error:
+                health.fail(job.name, error)
+            if revision is None:
+                await changes.stop()
+                await asyncio.sleep(job.retry_s())
+                continue
+            health.clear(job.name)
+            with health.attempt(job.name):
+                await changes.watch_after(revision)
+                await _wait_until_due(job, changes, stamps)
+    finally:
+        await changes.stop()
+
+
+async def _wait_until_due(job: Job, changes: Changes, stamps: list[object]) -> None:
+    due_at = time.monotonic() + job.period_s
+    while time.monotonic() < due_at:
+        await _pause(job.wake or asyncio.Event())
+        # After an interruption, the poll comes first, because it may notice a failure sooner than a run.
+        if changes.is_watching() and (changes.is_pending or stamps != list(map(_stamp, job.files))):
+            return
+        if await job.poll(changes) or changes.is_pending:
+            return
+
+
+async def _pause(wake: asyncio.Event) -> None:
+    loop = asyncio.get_running_loop()
+    tick = loop.call_later(until_tick_s(), wake.set)
+    try:
+        await wake.wait()
+    finally:
+        tick.cancel()
+    if (left_s := tick.when() - loop.time()) > 0:
+        await asyncio.sleep(min(left_s, random.uniform(0, SPREAD_S)))
+    wake.clear()
+
+
+def _stamp(path: Path) -> object:
     """Returns a value that changes with a file, or None if the file cannot be read."""
     try:
         status = os.stat(path)
@@ -82,7 +148,7 @@ class Changes:
         )
 
     async def _read(self, watch: Watch) -> None:
-        with contextlib.suppress(ClientError, Resumed):  # The loop's next read reports a lasting error.
+        with contextlib.suppress(ClientError, Resumed):  # The job's next run reports a lasting error.
             async with watch:
                 async for batch in watch:
                     if batch.events:
