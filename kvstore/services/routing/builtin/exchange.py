@@ -90,7 +90,6 @@ class Exchange:
         self.is_replayable = True  # False once a part of a streamed body has been sent
         self.route_path = b""  # the path of the matching route; set only if the service has route options
         self.cookie_header = b""  # a Set-Cookie line that is added to the instance's response
-        self.held_since: float | None = None  # when the request first found no instance
         self.counted_service = ""  # the service that has counted the request, which may be routed repeatedly
         self.reset_count = 0  # attempts that ended with a broken connection
         self._client = request.connection

@@ -6,8 +6,7 @@ import logging
 from collections.abc import Callable, Sequence
 
 from kvstore.services.routing.builtin.balance import LoadBalancer, Rotation, difference
-from kvstore.services.routing.builtin.holding.listed import EVERY_ROUTE, ListedRoutes
-from kvstore.services.routing.builtin.holding.states import Empty, Restarting, RouteState, Serving
+from kvstore.services.routing.builtin.holding.listed import EVERY_ROUTE, ListedRoutes, Phase, RouteState
 from kvstore.services.routing.builtin.route_options import RouteOptions
 from kvstore.services.routing.builtin.upstreams import Upstream
 from kvstore.services.routing.candidates import Candidates, candidates, covering_routes
@@ -45,14 +44,13 @@ class Listings:
         balancer: LoadBalancer[Upstream],
         is_for_all: Callable[[Route], bool],
         hold_s: float,
-        initial: Empty,
+        initial: RouteState,
     ) -> None:
         self._service = service
         self._balancer = balancer
         self._is_for_all = is_for_all
-        self._hold_s = hold_s
         self.routes = ListedRoutes(hold_s, initial)
-        self._service_state: RouteState = initial  # the state of the routes that lead to all instances
+        self._service_state = initial  # the state of the routes that lead to all instances
         self._instances: list[Instance] = []
         self._split: TrafficSplit | None = None
         self._everyone = Audience(service, candidates(None, (), None), balancer.rotation, False)
@@ -75,9 +73,9 @@ class Listings:
         if self._everyone.options is None or not self._everyone.options.is_redirect_disputed:
             self._has_warned = False
         unused = self._balancer.set_instances(everyone.instances, everyone.standby_ids)
-        is_empty = self._balancer.rotation.is_empty()
-        if is_empty != isinstance(self._service_state, Empty):
-            self._service_state = Empty(now) if is_empty else Serving(now)
+        phase = Phase.EMPTY if self._balancer.rotation.is_empty() else Phase.SERVING
+        if phase is not self._service_state.phase:
+            self._service_state = RouteState(phase, now)
         return unused
 
     def warn_of_dispute(self) -> None:
@@ -111,23 +109,17 @@ class Listings:
         rotation.assign(chosen.instances, chosen.standby_ids)
         return Audience(self._service, chosen, rotation, self._option_count > 0, str(route))
 
-    def state(self, route: Route | None, now: float, held_since: float | None = None) -> RouteState:
-        """Returns the state of a route, which the instances of a covering route may serve."""
+    def state(self, route: Route | None) -> RouteState:
+        """Returns whether a route is SERVING or EMPTY, if the instances of a covering route count too."""
         if route is None or self._is_for_all(route):
             return self._service_state
-        if (restart := self.restart(route, now, held_since)) is not None:
-            return restart
         states = [self.routes.state(text) for text in (EVERY_ROUTE, *covering_routes(route))]
-        for state in states:
-            if isinstance(state, Serving):
-                return state
-        return Empty(max([state.since for state in states]))
+        serving = [state for state in states if state.phase is Phase.SERVING]
+        return serving[0] if serving else RouteState(Phase.EMPTY, max([state.since for state in states]))
 
-    def restart(self, route: Route | None, now: float, held_since: float | None = None) -> Restarting | None:
-        """Returns a route's state if its requests must wait although a covering route has candidates."""
+    def restart(self, route: Route | None) -> RouteState | None:
+        """Returns a route's state if it is RESTARTING and its candidates list only a covering route."""
         if route is None or not self.routes.has_restart:
             return None
         state = self.routes.state(str(route))
-        if isinstance(state, Restarting) and not state.is_over(held_since, self._hold_s, now):
-            return state if self.audience(route).is_covered else None
-        return None
+        return state if state.phase is Phase.RESTARTING and self.audience(route).is_covered else None

@@ -9,11 +9,9 @@ of the number of free descriptors, so it can use most descriptors, but never all
 and Hahne). The multiples are ordered:
 
 1. A client that holds many descriptors reaches the limit of a service first. The client may be a load balancer, whose
-requests
-   to other services must still succeed.
+   requests to other services must still succeed.
 2. That client then reaches its own limit, whichever services it uses.
-3. The other clients have a higher limit for each service, so they can still use the service that the first client has
-saturated.
+3. The other clients have a higher limit for each service, so they can still use the one that the first has saturated.
 
 The idle client connections together count as one more service.
 """
@@ -32,28 +30,14 @@ from kvstore.services.routing.builtin.clients import Client, Clients
 from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.exchange import Exchange
 from kvstore.services.routing.builtin.headers import MAX_PASSES, pass_count
-from kvstore.services.routing.builtin.holding.moved import MovedRoutes
 from kvstore.services.routing.builtin.holding.requests import HeldRequests
-from kvstore.services.routing.builtin.holding.states import (
-    Covered,
-    Empty,
-    Forward,
-    Gap,
-    Hold,
-    Moved,
-    Reject,
-    Replaced,
-    Restarting,
-    RouteState,
-    Serving,
-    decide,
-)
-from kvstore.services.routing.builtin.messages import Request, text
+from kvstore.services.routing.builtin.holding.resolver import Failure, Forward, Hold, Reject, Resolver
+from kvstore.services.routing.builtin.messages import text
 from kvstore.services.routing.builtin.pool import idle_connections
 from kvstore.services.routing.builtin.service import Options, ServiceProxy
 from kvstore.services.routing.builtin.upstreams import LOOP_DETECTED, Upstream
 from kvstore.services.routing.directory import Directory
-from kvstore.shared.routes import Route, RouteTable, request_host
+from kvstore.shared.routes import Route, RouteTable
 
 MAX_HELD_PER_FREE: Final = 4  # a single client gets 80% of the descriptors for one service
 CLIENT_HELD_PER_FREE: Final = 8  # and 89% in total
@@ -77,7 +61,6 @@ class BuiltinProxy:
         self.only_service = only_service
         # The services that have a route, an instance or a request in progress.
         self.services: dict[str, ServiceProxy] = {}
-        self.routes: RouteTable | None = None  # None until the routes are known
         self.unrouted_count = 0  # requests that matched no route
         self.connections: set[Connection] = set()  # the connections of all clients
         self.clients = Clients(options.trusted)
@@ -88,10 +71,7 @@ class BuiltinProxy:
         self.is_stopping = False  # set by the listener; connections then close after each response
         self.options = options
         self.held = HeldRequests()
-        self._moved_routes = MovedRoutes(options.hold_s)
-        self._starting_routes: dict[str, set[str]] = {}  # see Directory
-        # The start counts as the beginning of a gap, because the proxy cannot know how long a service has been down.
-        self._initial = Empty(time.monotonic())
+        self._resolver = Resolver(only_service, options.hold_s, time.monotonic())
         self._intercept_plain = intercept_plain
         self._access_log = access_log
         # Services that are kept only for their requests in progress.
@@ -102,17 +82,16 @@ class BuiltinProxy:
     def update(self, directory: Directory, changed: Set[str]) -> None:
         for name in changed:
             self._service(name).update(directory.services.get(name, ()), directory.splits.get(name))
-        self._starting_routes = directory.starting_routes
+        self._resolver.starting_routes = directory.starting_routes
         self.held.release(changed)
         removal_candidates = self._retiring_services | changed
         if directory.routes is not self.routes:
             if self.routes is not None:
-                self._moved_routes.update(self.routes, directory.routes, self._state, time.monotonic())
                 removal_candidates |= {
                     change.before for change in directory.routes.changes_since(self.routes)
                 }
             self.held.release_all()
-            self.routes = directory.routes
+            self._resolver.set_routes(directory.routes, time.monotonic())
         self._retiring_services = set()
         for name in removal_candidates - {self.only_service}:
             if (
@@ -121,9 +100,13 @@ class BuiltinProxy:
                 and not directory.routes.route_count(name)
             ):
                 if self.services[name].is_closed:
-                    del self.services[name]
+                    del self.services[name], self._resolver.listings[name]
                 else:
                     self._retiring_services.add(name)
+
+    @property
+    def routes(self) -> RouteTable | None:
+        return self._resolver.routes
 
     @property
     def is_ready(self) -> bool:
@@ -161,7 +144,8 @@ class BuiltinProxy:
     async def handle(self, exchange: Exchange, client: Client) -> None:
         """Responds to one request."""
         request, started_at = exchange.request, time.monotonic()
-        route, service = self._match(request)
+        host, path = text(request.authority), text(request.target).partition("?")[0]
+        step = self._resolver.resolve(host, path, started_at, None, started_at)
         self.busy_connections.add(request.connection)
         client.request_count += 1
         try:
@@ -169,43 +153,39 @@ class BuiltinProxy:
                 exchange.reject(501, "CONNECT is not supported")
             elif pass_count(request) >= MAX_PASSES:
                 problem = f"the request is in a loop: it has passed through the proxy {MAX_PASSES} times"
-                self.clients.warn(f"508: {problem} (service {service or 'unknown'}, from {client.name})")
+                self.clients.warn(f"508: {problem} (service {step.service or 'unknown'}, from {client.name})")
                 exchange.reject(LOOP_DETECTED, problem)
             elif self._is_over_limit(client):
                 self.clients.warn(f"503: {client.name} has too many open connections")
                 exchange.reject(503, "this client has too many open connections")
             else:
-                successor = ""
-                while True:
-                    gap: Gap | None
-                    if (
-                        self._intercept_plain is not None
-                        and (exchange.peer.scheme == b"http" or request.target.startswith(b"/.well-known/"))
-                        and await self._intercept_plain(exchange, bool(service))
-                    ):
-                        break
-                    if route is not None and (self._starting_routes or successor):
-                        successor = self._successor(route, service, successor)
-                        if successor and await self._await_successor(
-                            exchange, client, route, service, successor
-                        ):
-                            route, service = self._match(request, exchange.held_since)
-                            continue
-                    if service:
-                        routes = None if self.only_service else self.routes
-                        gap = await self._service(service).respond(
-                            exchange, self._descriptor_limit(client), routes, route
+                now, held_since = started_at, math.inf
+                while not (
+                    self._intercept_plain is not None
+                    and (exchange.peer.scheme == b"http" or request.target.startswith(b"/.well-known/"))
+                    and await self._intercept_plain(exchange, bool(step.service))
+                ):
+                    previous: Hold | Failure | None = None
+                    if isinstance(step, Hold):
+                        previous, held_since = step, min(held_since, now)
+                        step = step if await self._hold(exchange, client, step) else step.if_full
+                    if isinstance(step, Forward):
+                        limit, routes = (
+                            self._descriptor_limit(client),
+                            None if self.only_service else self.routes,
                         )
-                    else:
-                        gap = self._unrouted(request)
-                    if gap is None or not await self._outlast(exchange, client, service, gap):
-                        break
-                    route, service = self._match(request, exchange.held_since)
+                        previous = await self._service(step.service).respond(exchange, step, limit, routes)
+                    if isinstance(step, Reject):
+                        return self._fail(exchange, step, is_full=previous is not None)
+                    if previous is None:
+                        return
+                    now = time.monotonic()
+                    step = self._resolver.resolve(host, path, min(held_since, now), previous, now)
         finally:
             self.busy_connections.discard(request.connection)
             client.request_count -= 1
             if self._access_log is not None:
-                self._access_log.write(exchange, time.monotonic() - started_at, service)
+                self._access_log.write(exchange, time.monotonic() - started_at, step.service)
 
     def reject(self, exchange: Exchange, status: int, reason: str) -> None:
         """Rejects and logs a request that is not passed to handle()."""
@@ -213,98 +193,22 @@ class BuiltinProxy:
         if self._access_log is not None:
             self._access_log.write(exchange, 0.0, "")
 
-    def _unrouted(self, request: Request) -> Gap:
-        # 404 would tell clients and caches that the site does not exist.
-        if self.routes is None:
-            return Gap(503, "the routes have not been loaded from the store yet", self._initial)
-        if (moved := self._moved_state(request)) is not None:
-            return Gap(503, "no instance is ready for this host and path", moved)
-        return Gap(404, "no route matches this host and path", None)
-
-    def _successor(self, route: Route, owner: str, awaited: str) -> str:
-        """Returns the service for whose instance a request should wait instead of using a covering route, or "". A
-        request that has `awaited` the start of another service also waits for that service to get the claim."""
-        if owner not in self.services or not self.services[owner].listings.audience(route).is_covered:
-            return ""
-        if awaited != owner and isinstance(self._exact_state(awaited, route), Serving):
-            return awaited
-        return self._starting_service(route)
-
-    def _starting_service(self, route: Route) -> str:
-        return next((name for name, routes in self._starting_routes.items() if str(route) in routes), "")
-
-    def _exact_state(self, service: str, route: Route) -> RouteState:
-        known = self.services.get(service)
-        return self._initial if known is None else known.listings.routes.state(str(route))
-
-    def _state(self, service: str, route: Route, awaited: str = "") -> RouteState:
-        """Returns the state that a route has as a route of this service. `awaited` is as in _successor()."""
-        if self._successor(route, service, awaited):
-            exact = self._exact_state(service, route)
-            return exact if isinstance(exact, Serving) else Covered(exact.since)
-        return (
-            self.services[service].listings.state(route, time.monotonic())
-            if service in self.services
-            else self._initial
+    async def _hold(self, exchange: Exchange, client: Client, hold: Hold) -> bool:
+        """Waits for an update or the end of the hold. Returns False immediately if no more requests can be held."""
+        now, service = time.monotonic(), hold.successor or hold.service
+        if hold.service and not hold.successor:
+            self._service(service).count(exchange, now)
+        return await self.held.wait(
+            service, exchange.request, hold.until - now, self._descriptor_limit(client)
         )
 
-    def _decide(self, exchange: Exchange, state: RouteState | None) -> Forward | Hold | Reject:
-        now = time.monotonic()
-        held_since = now if exchange.held_since is None else exchange.held_since
-        if not isinstance(state, Serving):
-            exchange.held_since = held_since
-        return decide(state, self._moved_state(exchange.request), held_since, self.options.hold_s, now)
-
-    async def _hold(self, exchange: Exchange, client: Client, service: str, hold: Hold) -> bool:
-        """Waits for an update of a service. Returns False immediately if no more requests can be held."""
-        timeout_s = max(hold.until - time.monotonic(), 0.0)
-        return await self.held.wait(service, exchange.request, timeout_s, self._descriptor_limit(client))
-
-    async def _await_successor(
-        self, exchange: Exchange, client: Client, route: Route, owner: str, successor: str
-    ) -> bool:
-        """Returns True when the request should be routed again, or False if it goes to the covering route."""
-        decision = self._decide(exchange, self._state(owner, route, successor))
-        return isinstance(decision, Hold) and await self._hold(exchange, client, successor, decision)
-
-    async def _outlast(self, exchange: Exchange, client: Client, service: str, gap: Gap) -> bool:
-        """Returns True when the request should be routed again, or rejects it and returns False."""
-        decision = self._decide(exchange, gap.state)
-        if isinstance(decision, Hold):
-            if await self._hold(exchange, client, service, decision):
-                return True
-            self.clients.warn(f"{gap.status}: {gap.text}, and no more requests can be held")
-        elif isinstance(decision, Forward) or (
-            not service and self._match(exchange.request, exchange.held_since)[1]
-        ):
-            return True  # The gap has just ended, and a less specific route applies again.
-        elif gap.detail:
-            log.warning("%d: %s %s", gap.status, gap.text, gap.detail)
-        if gap.status == 404:
-            self.unrouted_count += 1
-        exchange.reject(gap.status, gap.text)
-        return False
-
-    def _moved_route(self, request: Request) -> Route | None:
-        if not self._moved_routes.states or self.routes is None:
-            return None
-        host, path = request_host(text(request.authority)), text(request.target).partition("?")[0]
-        return self._moved_routes.match(self.routes, host, path, time.monotonic())
-
-    def _moved_state(self, request: Request) -> Moved | None:
-        route = self._moved_route(request)
-        return None if route is None else self._moved_routes.states[route]
-
-    def _is_replaced(self, moved: Route, covering: Route, service: str, held_since: float | None) -> bool:
-        """Returns whether a service's less specific route has taken the place of a route that has no owner."""
-        own, cover = self._exact_state(service, moved), self._exact_state(service, covering)
-        if not isinstance(cover, Serving):
-            return False
-        if isinstance(own, Restarting):
-            return own.is_over(held_since, self.options.hold_s, time.monotonic())
-        if isinstance(own, Serving) and own.since > cover.since:
-            return False  # The route's instance is back, and its claim follows.
-        return isinstance(own, Replaced) or cover.since >= self._moved_routes.states[moved].since
+    def _fail(self, exchange: Exchange, reject: Reject, is_full: bool) -> None:
+        if is_full:
+            self.clients.warn(f"{reject.status}: {reject.text}, and no more requests can be held")
+        elif reject.detail:
+            log.warning("%d: %s %s", reject.status, reject.text, reject.detail)
+        self.unrouted_count += reject.status == 404
+        exchange.reject(reject.status, reject.text)
 
     def may_idle(self, client: Client) -> bool:
         """Returns whether a client's connection may stay open without a request in progress."""
@@ -327,25 +231,12 @@ class BuiltinProxy:
         used_count = len(self.connections) + len(self.busy_connections) + len(idle_connections)
         return self.max_descriptors - used_count if used_count < self.max_descriptors else 0
 
-    def _match(self, request: Request, held_since: float | None = None) -> tuple[Route | None, str]:
-        """Returns the request's route, if it has one, and its service, or "" if there is none."""
-        if self.only_service or self.routes is None:
-            return None, self.only_service
-        path = text(request.target).partition("?")[0]
-        matched = self.routes.match_route(text(request.authority), path)
-        # During its gap, a route's requests must not go to a less specific route that was there all along.
-        if self._moved_routes.states and (moved := self._moved_route(request)) is not None:
-            owner = self.routes.owner(moved)
-            is_replaced = matched is not None and self._is_replaced(moved, matched[0], matched[1], held_since)
-            if owner or not is_replaced or self._starting_service(moved):
-                return moved, owner
-        return matched or (None, "")
-
     def _service(self, name: str) -> ServiceProxy:
         if name not in self.services:
             self.services[name] = ServiceProxy(
-                name, self.options, self._initial, partial(self._is_for_all, name)
+                name, self.options, self._resolver.initial, partial(self._is_for_all, name)
             )
+            self._resolver.listings[name] = self.services[name].listings
         return self.services[name]
 
     def _is_for_all(self, service: str, route: Route) -> bool:

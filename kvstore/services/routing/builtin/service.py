@@ -10,7 +10,7 @@ What happens to a request:
 - The connect timeout only serves to fail over. The last candidate, which may be an instance that was passed over for
   being slow to accept, has as long to accept as to respond.
 - A session leaves a ready instance only if one of its own requests fails there.
-- If no instance is left, the proxy may hold the request (holding/), which then starts over.
+- If no instance is left, the request is handed back as a Failure. It starts over if it is held (holding/).
 - 503: no instance is ready, or none accepts connections. 502: connection reset or invalid response. 504: timeout. Only
   the log names the instance, because its ID and its errors may contain an internal address.
 - If the client disconnects, its request to the instance is cancelled.
@@ -30,7 +30,8 @@ from kvstore.services.routing.builtin.balance import Algorithm, LoadBalancer, Ro
 from kvstore.services.routing.builtin.ejection import EjectionPolicy
 from kvstore.services.routing.builtin.exchange import Exchange, RequestFailed, UpstreamFailed
 from kvstore.services.routing.builtin.headers import NO_PROXIES, TrustedProxies
-from kvstore.services.routing.builtin.holding.states import Empty, Gap, Refusing, Serving
+from kvstore.services.routing.builtin.holding.listed import RouteState
+from kvstore.services.routing.builtin.holding.resolver import Failure, Forward, Reject
 from kvstore.services.routing.builtin.listings import Listings
 from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
 from kvstore.services.routing.builtin.route_options import slash_location
@@ -73,12 +74,12 @@ class ServiceProxy:
         self,
         service: str,
         options: Options,
-        initial: Empty,
+        initial: RouteState,
         is_for_all: Callable[[Route], bool] = lambda route: True,
     ) -> None:
         """`is_for_all` returns whether a route leads to all instances of this service, whatever they list."""
         self.service = service
-        self._refusing: Refusing | None = None  # set while no ready instance accepts a connection
+        self._refusing_since: float | None = None  # set while no ready instance accepts a connection
         self._update_count = 0
         self._timeout_s = options.timeouts.read_s
         self._holds_requests = options.hold_s > 0
@@ -97,7 +98,7 @@ class ServiceProxy:
     def update(self, instances: Sequence[Instance], split: TrafficSplit | None = None) -> None:
         now = time.monotonic()
         removed = self.listings.update(instances, split, now)
-        self._refusing = None
+        self._refusing_since = None
         self._update_count += 1
         for upstream in self.balancer.changed:
             upstream.updated()
@@ -119,25 +120,25 @@ class ServiceProxy:
             upstream.in_flight_count for upstream in self._retired_upstreams
         )
 
-    async def respond(
-        self,
-        exchange: Exchange,
-        max_descriptors: int,
-        routes: RouteTable | None = None,
-        route: Route | None = None,
-    ) -> Gap | None:
-        """Responds to one request. The request is rejected if the requests in progress hold more than `max_descriptors`
-        file descriptors, at two per request. `routes` is the table in which `route` selected this service, if any.
-
-        Returns a Gap instead of responding if no instance can take the request. The call may then be repeated.
-        """
-        now = time.monotonic()
+    def count(self, exchange: Exchange, now: float) -> None:
+        """Counts a request once, however often it is resolved to this service."""
         if exchange.counted_service != self.service:
             exchange.counted_service = self.service
             self.request_count += 1
             self.retry_budget.deposit(now)
-        if self.listings.restart(route, now, exchange.held_since) is not None:
-            return self._no_instance(exchange, route, now)
+
+    async def respond(
+        self, exchange: Exchange, forward: Forward, max_descriptors: int, routes: RouteTable | None
+    ) -> Failure | None:
+        """Responds to one request. The request is rejected if the requests in progress hold more than `max_descriptors`
+        file descriptors, at two per request. `routes` is the table that selected this service, if any.
+
+        Returns a Failure instead of responding if no instance has taken the request, and it can be sent again.
+        """
+        self.count(exchange, time.monotonic())
+        route = forward.route
+        if self._has_lost_route(forward):
+            return Failure(forward)
         options = self.listings.audience(route).options
         if options is not None and (matched := options.route(exchange.request, routes)) is not None:
             if url := options.redirect_url(exchange.request, exchange.peer):
@@ -147,7 +148,7 @@ class ServiceProxy:
                 self.listings.warn_of_dispute()
             exchange.route_path = matched.path.encode()
         if self.balancer.rotation.is_empty():
-            return self._no_instance(exchange, route, now)
+            return Failure(forward)
         if 2 * self._in_flight_count > max_descriptors:
             log.warning("503: %s has too many open connections; raise the limit on open files", self.service)
             exchange.reject(503, f"{self.service} has too many open connections")
@@ -155,39 +156,34 @@ class ServiceProxy:
         self._in_flight_count += 1
         try:
             await exchange.buffer_body()
-            return await self._try_instances(exchange, route)
+            return await self._try_instances(exchange, forward)
         except RequestFailed as error:
             exchange.reject(error.status, str(error))
             return None
         finally:
             self._in_flight_count -= 1
 
-    def _no_instance(self, exchange: Exchange, route: Route | None, now: float) -> Gap:
-        text = (
-            f"no instance of {self.service} is ready"
-            if self.balancer.rotation.is_empty()
-            else f"no ready instance of {self.service} lists this route"
-        )
-        state = self.listings.state(route, now, exchange.held_since)
-        return Gap(503, text, Empty(now) if isinstance(state, Serving) else state)
+    def _has_lost_route(self, forward: Forward) -> bool:
+        """Returns whether the route has begun a restart that the decision to forward did not know."""
+        restart = self.listings.restart(forward.route)
+        return restart is not None and restart is not forward.outlasted
 
     def _rotation(self, route: Route | None) -> Rotation[Upstream]:
         """Returns the rotation of a route's candidates, which may change between the attempts of one request."""
         return self.listings.audience(route).rotation
 
-    async def _try_instances(self, exchange: Exchange, route: Route | None) -> Gap | None:
+    async def _try_instances(self, exchange: Exchange, forward: Forward) -> Failure | None:
         """Tries one instance after another until one answers or no retry is allowed. Raises RequestFailed."""
         tried: list[str] = []
-        update_count, may_hold = self._update_count, False
+        route, update_count = forward.route, self._update_count
+        are_all_down = False
         reset_upstreams: list[Upstream] = []
         fault, detail = Fault.CONNECT_FAILED, ""
         session_id = self._session_id(exchange, route)
         slow_id = ""  # an instance that did not accept in time while there were others to try
         while (upstream := self._pick(exchange, route, tried, session_id)) is not None:
-            now = time.monotonic()
-            # The instance may have left during this request.
-            if self.listings.restart(route, now, exchange.held_since) is not None:
-                return self._no_instance(exchange, route, now)
+            if self._has_lost_route(forward):
+                return Failure(forward)
             if upstream.instance.strip_prefix and (location := self._strip(exchange, route, upstream)):
                 exchange.respond(307, b"", b"Location: %b\r\n" % location)
                 return None
@@ -217,33 +213,34 @@ class ServiceProxy:
                     slow_id = ""
                     continue
                 if self._holds_requests and not has_other:
-                    may_hold = True
+                    are_all_down = True
                     break
                 if is_session and error.fault is Fault.CONNECT_FAILED:
                     continue  # Sessions ignore ejection, so those of a crashed instance would use up the budget.
                 if not self.retry_budget.try_withdraw(time.monotonic()):
                     detail += "; the retry budget is used up"
-                    may_hold = self._holds_requests and (
+                    are_all_down = self._holds_requests and (
                         update_count != self._update_count
                         or self._rotation(route).all_refuse(time.monotonic())
                     )
                     break
         if not tried:
-            return self._no_instance(exchange, route, time.monotonic())
+            return Failure(forward)
         status, problem = FAILURES[fault]
         text, detail = f"{self.service} {problem}", f"(instances tried: {len(tried)}); {detail}"
         for reset_upstream in reset_upstreams:
             # An instance that is still running has failed this very request, and must not get it again.
-            if may_hold and reset_upstream.is_listed_as_ready():
-                may_hold = not await reset_upstream.accepts_connections()
-        if not may_hold:
+            if are_all_down and reset_upstream.is_listed_as_ready():
+                are_all_down = not await reset_upstream.accepts_connections()
+        if not are_all_down:
             log.warning("%d: %s %s", status, text, detail)
             exchange.reject(status, text)
             return None
+        refusal, now = Reject(self.service, status, text, detail), time.monotonic()
         if update_count != self._update_count:  # A successor may already be ready, even with a tried ID.
-            return Gap(status, text, Refusing(time.monotonic(), 0.0), detail)
-        self._refusing = self._refusing or Refusing(time.monotonic())
-        return Gap(status, text, self._refusing, detail)
+            return Failure(forward, refusal, now, retry_s=0.0)
+        self._refusing_since = self._refusing_since or now
+        return Failure(forward, refusal, self._refusing_since)
 
     def _strip(self, exchange: Exchange, route: Route | None, upstream: Upstream) -> bytes:
         """Sets the prefix that is stripped for an instance. Returns where to redirect the client instead, or b""."""
@@ -284,7 +281,7 @@ class ServiceProxy:
         def on_status(status: int) -> None:
             upstream.answers[status // 100] += 1
             upstream.is_looping, upstream.next_trial_at = status == LOOP_DETECTED, 0.0
-            self._refusing = None
+            self._refusing_since = None
             if status in GATEWAY_ERRORS:
                 self._record_failure(upstream, f"status {status}", is_connected=True)
             else:

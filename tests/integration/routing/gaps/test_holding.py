@@ -8,9 +8,9 @@ import pytest
 import uvloop
 
 from kvstore.services.routing.builtin.ejection import EjectionPolicy
+from kvstore.services.routing.builtin.holding.listed import Phase, RouteState
 from kvstore.services.routing.builtin.holding.moved import MovedRoutes
 from kvstore.services.routing.builtin.holding.requests import MAX_BYTES, MAX_REQUESTS, HeldRequests
-from kvstore.services.routing.builtin.holding.states import Empty
 from kvstore.services.routing.builtin.messages import Request
 from kvstore.services.routing.builtin.retry import Fault, RetryBudget
 from kvstore.services.routing.builtin.upstreams import Timeouts
@@ -122,10 +122,10 @@ async def test_a_request_follows_its_route_and_never_falls_back_during_the_gap()
 def test_moving_a_route_does_not_extend_its_gap():
     moved, route = MovedRoutes(20.0), parse_route("shop.example")
     old, new, none = table({"shop.example": "old"}), table({"shop.example": "new"}), table({})
-    moved.update(old, new, lambda *_: Empty(100.0), 110.0)
-    moved.update(new, none, lambda *_: Empty(0.0), 115.0)
+    moved.update(old, new, lambda *_: RouteState(Phase.EMPTY, 100.0), 110.0)
+    moved.update(new, none, lambda *_: RouteState(Phase.EMPTY, 0.0), 115.0)
     assert [moved.match(none, "shop.example", "/", now) for now in (119.0, 120.0)] == [route, None]
-    assert not moved.states
+    assert not moved.since
 
 
 async def test_a_visitor_who_leaves_frees_the_place():

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from aiohttp import web
 
-from kvstore.services.routing.builtin.holding.states import Serving
+from kvstore.services.routing.builtin.holding.listed import Phase
 from kvstore.services.routing.builtin.retry import RetryBudget
 from kvstore.services.routing.builtin.startup.details import served_sites
 from kvstore.services.routing.builtin.upstreams import Timeouts
@@ -85,8 +85,8 @@ async def test_a_request_is_held_although_another_route_has_an_instance(routes, 
     options = {"only_service": "", "hold_s": 60.0, "retry_budget": budget}
     async with local_proxy(closed, closed, name_responder("c"), **options) as local:
         list_routes(local, *routes)
-        state = local.proxy.services["web"].listings.state(parse_route(SHOP), 0.0)
-        assert isinstance(state, Serving) == (SHOP in routes)
+        state = local.proxy.services["web"].listings.state(parse_route(SHOP))
+        assert (state.phase is Phase.SERVING) == (SHOP in routes)
         requests = [asyncio.create_task(visit(local, SHOP)) for _ in range(2)]
         await until(lambda: local.proxy.held.count + sum(request.done() for request in requests) == 2)
         list_routes(local, BLOG, BLOG, SHOP)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
+from enum import Enum, auto
 from typing import Final
 
-from kvstore.services.routing.builtin.holding.states import Empty, Replaced, Restarting, RouteState, Serving
 from kvstore.services.routing.candidates import covering_routes, has_share
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import Route
@@ -16,12 +16,26 @@ EVERY_ROUTE: Final = ""
 """Stands for the routes of an instance that serves all routes."""
 
 
+class Phase(Enum):
+    SERVING = auto()  # A usable instance or a standby lists the route.
+    EMPTY = auto()  # None does. The last one was a standby, or also listed a wider route.
+    RESTARTING = auto()  # The last one listed no wider route, so it was a separate application.
+    REPLACED = auto()  # After RESTARTING, it was drained or dropped the route, or a new cover became ready.
+
+
+class RouteState:
+    """The phase that a route has been in since the time `since`. A restart knows the instances that it awaits."""
+
+    def __init__(self, phase: Phase, since: float, instance_ids: Set[str] = frozenset()) -> None:
+        self.phase, self.since, self.instance_ids = phase, since, instance_ids
+
+
 class ListedRoutes:
     """Keeps one state for each route that a usable instance or a standby lists, or has listed within `hold_s`."""
 
-    def __init__(self, hold_s: float, initial: Empty) -> None:
+    def __init__(self, hold_s: float, initial: RouteState) -> None:
         """`initial` is the state of all other routes."""
-        self.has_restart = False  # whether any route is Restarting
+        self.has_restart = False  # whether any route is RESTARTING
         self._hold_s = hold_s
         self._initial = initial
         self._states: dict[str, RouteState] = {}
@@ -46,7 +60,7 @@ class ListedRoutes:
             for route in _served_routes(instance):
                 self._counts[route] = self.count(route) + 1
                 if self._counts[route] == 1:
-                    self._states[route] = Serving(now)
+                    self._states[route] = RouteState(Phase.SERVING, now)
         leaving: dict[str, list[Instance]] = {}
         for instance in removed:
             for route in _served_routes(instance):
@@ -56,15 +70,15 @@ class ListedRoutes:
             if not self._counts[route]:
                 del self._counts[route]
                 ids = {one.id for one in last if has_share(one, split) and not _covers(one, route)}
-                self._states[route] = Restarting(now, ids) if route and ids else Empty(now)
+                self._states[route] = RouteState(Phase.RESTARTING if route and ids else Phase.EMPTY, now, ids)
         self.has_restart = False
         for route in self._states.keys() - self._counts.keys():
             state = self._states[route]
             if now >= state.since + self._hold_s:
                 del self._states[route]
-            elif isinstance(state, Restarting):
+            elif state.phase is Phase.RESTARTING:
                 if any(self._ends_restart(one, route, state, split) for one in added):
-                    self._states[route] = Replaced(state.since)
+                    self._states[route] = RouteState(Phase.REPLACED, state.since)
                 else:
                     self.has_restart = True
 
@@ -79,7 +93,7 @@ class ListedRoutes:
             self._departed[instance.id] = now, instance
 
     def _ends_restart(
-        self, added: Instance, route: str, state: Restarting, split: TrafficSplit | None
+        self, added: Instance, route: str, state: RouteState, split: TrafficSplit | None
     ) -> bool:
         """Returns whether a record shows that the route's instance was drained, has dropped it, or is replaced."""
         if added.id in state.instance_ids:

@@ -48,7 +48,7 @@ class HeldRequests:
         ):
             return False
         released = asyncio.Event()
-        timer = asyncio.get_running_loop().call_later(timeout_s, released.set)
+        timer = asyncio.get_running_loop().call_later(max(timeout_s, 0.0), released.set)
         self._queues[service] = queue
         queue.events[released] = None
         queue.size_bytes += size_bytes
