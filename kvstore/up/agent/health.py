@@ -17,6 +17,8 @@ FOLLOW = "follow the cluster"
 TOLERANCE_S = 5.0
 """Seconds for which a failure is not reported, so that an election or a member's restart goes unnoticed."""
 _EXPECTED = (CertsError, ClientError, HostsError, OSError, ValueError)
+_NOT_YET_VALID = "certificate is not yet valid"
+"""OpenSSL's text for X509_V_ERR_CERT_NOT_YET_VALID. The errors of the client and of an enrollment carry no code."""
 
 log = logging.getLogger(__name__)
 
@@ -87,7 +89,7 @@ class Health:
         # A member that keeps exiting, as on a full disk, can interrupt a handshake, which looks like a rejection.
         may_be_restart = isinstance(error, Unreachable) and now - unreachable_at < TOLERANCE_S
         is_rejection = _is_rejection(error) and not may_be_restart
-        if "not yet valid" in problem:
+        if _NOT_YET_VALID in problem:
             problem += "; check the hosts' clocks, and if they are right, see `kvctl host recover --new-ca`"
         elif is_rejection:
             problem = (
