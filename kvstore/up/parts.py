@@ -68,6 +68,8 @@ class Parts:
         environment = self._client_environment(ANNOUNCER_USER)
         if self.host.runs_agent:
             environment[layout.AGENT_VARIABLE] = self._launch.directory
+        if self._launch.hold_s is not None:
+            environment[layout.HOLD_VARIABLE] = str(self._launch.hold_s)
         command = [*_KVCTL, "announce", "docker", f"--engine={self._launch.current_engine}"]
         return Program(ANNOUNCER, command, environment, self.host.read_at_start(ANNOUNCER))
 

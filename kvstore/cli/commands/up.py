@@ -178,7 +178,7 @@ def _configure_proxy(
     # Parsing rejects invalid flags before anything is changed.
     launch.proxy_flags = [*flags, *extra_flags]
     parsed = builtin.make_context("kvctl route builtin", [*launch.proxy_flags]).params
-    launch.has_https_flag = bool(parsed["listen_https"])
+    launch.has_https_flag, launch.hold_s = bool(parsed["listen_https"]), parsed["hold"]
     return parsed
 
 

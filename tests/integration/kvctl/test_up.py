@@ -12,6 +12,7 @@ import signal
 import socket
 import ssl
 import subprocess
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -19,12 +20,13 @@ import pytest
 from kvstore.certs.names import CertsError
 from kvstore.certs.settings import Ports
 from kvstore.shared import context_file
+from kvstore.shared.instance import ROOT
 from kvstore.up.confinement import USER_ID
 from kvstore.up.directory import HostDirectory
 from kvstore.up.status import query
 from kvstore.up.unmanaged.certificates import Certificates
 from tests.integration.kvctl.up_host import READY, Host, pids
-from tests.support.fixtures.docker import document
+from tests.support.fixtures.docker import document, healthcheck
 from tests.support.fixtures.docker_engine import ChangingEngine
 from tests.support.programs import run_kvctl
 from tests.support.routing.instances import name_responder
@@ -251,6 +253,35 @@ async def test_containers_are_served_after_a_restart_with_a_member_that_cannot_s
         await asyncio.to_thread(up.wait_output, READY, 60)
         assert await asyncio.to_thread(host.is_served)
         assert await asyncio.to_thread(up.stop) == 0 and "Traceback" not in up.log_tail(10**6)
+
+
+@pytest.mark.slow
+async def test_the_announcer_follows_the_hold_time_of_each_run(host):
+    """The application listens at 34 s, and the next probe is due at 40 s. Only a long --hold covers that wait."""
+    engine = ChangingEngine()
+
+    async def state_contains(text):
+        return text.encode() in (await asyncio.to_thread(host.kvctl, "get", "--prefix", ROOT))[1]
+
+    async with http_server(engine.handle) as engine_address:
+        for name, flags, waits in (("first", ["--", "--hold=5m"], True), ("second", [], False)):
+            up, (port,) = host.up(f"--engine=tcp://{engine_address}", *flags), free_ports(1)
+            await asyncio.to_thread(up.wait_output, READY, 60)
+            check, exposed = healthcheck(interval_s=10), {f"{port}/tcp": {}}
+            container = document(name, mode="host", networks={}, exposed=exposed, ports={}, healthcheck=check)
+            container["Config"]["Labels"] = {"kvstore.route": "shop.example"}
+            engine.start(container)
+            container["State"]["StartedAt"] = (engine.now - timedelta(seconds=34)).isoformat()
+            failed_at = engine.now - timedelta(seconds=4)
+            result = {"Start": failed_at.isoformat(), "End": failed_at.isoformat(), "ExitCode": 1}
+            container["State"]["Health"]["Log"] = [result]
+            await until(lambda port=port: state_contains(f":{port}"), up.log_tail, 60)
+            async with http_server(name_responder("shop\n"), port):
+                await until(lambda: asyncio.to_thread(host.is_served), up.log_tail, 60)
+            # The probe never runs, so a wait lasts for the interval and for the 3 s that a result may take.
+            assert (engine.now - failed_at > timedelta(seconds=12.5)) == waits
+            engine.remove(name)
+            assert await asyncio.to_thread(up.stop) == 0
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ from unittest import mock
 from kvstore.services.readiness.docker.address import Site
 from kvstore.up.agent.shared_process import describe_host
 from kvstore.up.files import HostFiles
+from kvstore.up.layout import HOLD_VARIABLE
 from kvstore.up.managed import settings
 from kvstore.up.managed.state import HostState
 from kvstore.up.plan import Launch
@@ -71,6 +72,15 @@ def test_a_change_restarts_only_the_affected_part(tmp_path, monkeypatch):
     assert planner.changes() == {"member": None}
     files.write_state(replace(STATE, member={}, address="10.0.0.2"))
     assert planner.changes().keys() == {"announcer"}
+
+
+def test_the_announcer_gets_a_hold_time_only_if_the_launch_has_one(tmp_path):
+    HostFiles(tmp_path).write_state(STATE)
+    launch = Launch(str(tmp_path))
+    launch.engine = "unix://docker.sock"
+    assert HOLD_VARIABLE not in Planner(launch).changes()["announcer"].environment
+    launch.hold_s = 0.0
+    assert Planner(launch).changes()["announcer"].environment[HOLD_VARIABLE] == "0.0"
 
 
 def test_the_announcer_uses_the_name_and_address_of_the_host(tmp_path):

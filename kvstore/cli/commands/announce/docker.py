@@ -21,9 +21,10 @@ from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.docker import ENGINE_SCHEMES
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
+from kvstore.services.readiness.docker.record import DEFAULT_HOLD_S
 from kvstore.shared.instance import LOOPBACK, InvalidInstance, split_address
 from kvstore.shared.system.address_guard import own_guard
-from kvstore.up.layout import AGENT_VARIABLE
+from kvstore.up.layout import AGENT_VARIABLE, HOLD_VARIABLE
 
 MISSING = "this command requires aiodocker: pip install aiodocker"
 MAX_LINGER_S = 3600
@@ -113,9 +114,11 @@ def docker(settings: Settings, /, **options: Any) -> int:
         guard=own_guard(),
     )
     linger_ms = math.ceil(options["linger"] * 1000)
+    hold_s = float(os.environ.get(HOLD_VARIABLE) or DEFAULT_HOLD_S)
 
     async def announce() -> int:
-        return await run(options["engine"], Containers(site), make_plan, client_maker(settings), linger_ms)
+        containers = Containers(site, hold_s)
+        return await run(options["engine"], containers, make_plan, client_maker(settings), linger_ms)
 
     if directory := os.environ.pop(AGENT_VARIABLE, ""):
         from kvstore.up.agent import shared_process

@@ -36,7 +36,7 @@ from kvstore.services.readiness.docker.labels import (
 )
 from kvstore.services.readiness.docker.lineage import Listing, Origin
 from kvstore.services.readiness.docker.projects import services_by_project
-from kvstore.services.readiness.docker.record import HEALTH_AFTER, HOLD_S, PHASE_AFTER, Fact, Record
+from kvstore.services.readiness.docker.record import DEFAULT_HOLD_S, HEALTH_AFTER, PHASE_AFTER, Fact, Record
 from kvstore.shared.instance import Instance, InvalidInstance, State, at_host, check, default_id
 
 RECORDED_EVENTS = {"start", "unpause", "restart", "rename", "update", "kill", "health_status"}
@@ -65,6 +65,7 @@ class Containers:
     """All labelled containers of an engine, by id."""
 
     site: Site
+    hold_s: float = DEFAULT_HOLD_S  # how long this host's proxy holds requests, or 0
     records: dict[str, Record] = field(default_factory=dict)
     now: float = 0.0  # the Unix time of the last advance()
     last_version: int = 0
@@ -126,7 +127,7 @@ class Containers:
             presumed_at = listener.started_at + self.site.habits.first_probe_s
             since = accepted_at if was_refused else min(accepted_at, presumed_at)
             stops = (self._stops.get(route, -math.inf) for route in record.container.routes)
-            gap_since = min((at for at in stops if at > accepted_at - HOLD_S), default=None)
+            gap_since = min((at for at in stops if at > accepted_at - self.hold_s), default=None)
             self.apply(listener.container_id, events.Listening(since, gap_since))
 
     def forget_services(self) -> None:
@@ -168,7 +169,7 @@ class Containers:
         elif action in RECORDED_EVENTS and (record or is_labeled(event.attributes)):
             previous, record = record and record.container, self._touch(container_id, event)
             if previous and previous.phase is Phase.RUNNING and not record.is_running:
-                recent = {route: at for route, at in self._stops.items() if at > self.now - HOLD_S}
+                recent = {route: at for route, at in self._stops.items() if at > self.now - self.hold_s}
                 self._stops = recent | dict.fromkeys(previous.routes, self.now)
             self._has_changed |= record.container is not previous or action == "start"
             if not (action in HEALTH_AFTER and record.is_running):
@@ -360,7 +361,7 @@ class Containers:
     def _touch(self, container_id: str, event: events.Change | None = None) -> Record:
         """Returns a container's record, which is created if necessary, with a new version and after an event."""
         self.last_version += 1
-        record = self.records.get(container_id) or Record(sketch(container_id, {}))
+        record = self.records.get(container_id) or Record(sketch(container_id, {}), self.hold_s)
         record = record.apply(events.Noted(version=self.last_version), self.now)
         record = self.records[container_id] = record.apply(event, self.now) if event else record
         return record

@@ -27,7 +27,7 @@ from kvstore.services.readiness.docker.healthcheck import Health, Verdict
 NEXT_PROBE_S = 7.0  # A probe is worth waiting for if it is due this soon. Docker's start interval is 5 s.
 PROBE_RESULT_S = 3.0  # how long a probe that is due may take to show its result
 PROBE_POLL_S = 2.0  # how long a container is polled after an event that precedes a probe's result
-HOLD_S = 20.0  # how long the built-in proxy holds requests by default
+DEFAULT_HOLD_S = 20.0  # the built-in proxy's default --hold, assumed unless `kvctl up` runs the proxy
 HANDOVER_S = 1.5  # how long a container needs at most to reach the proxy after a deadline
 # SIGINT, SIGKILL and SIGTERM. Other signals count only if they are the container's StopSignal, because
 # their effect depends on the program: SIGQUIT, for example, does not stop Java.
@@ -110,6 +110,7 @@ class Run:
 @dataclass(frozen=True, slots=True)
 class Record:
     container: Container
+    hold_s: float  # how long the proxy holds requests, or 0
     knowledge: Knowledge = Knowledge.SKETCHED
     facts: Fact = Fact.NONE
     run: Run = Run()
@@ -224,11 +225,11 @@ class Record:
         elif run.listening and self.has_failed_early:
             soon = run.listening.since + NEXT_PROBE_S
             deadline = min(health.due_at, soon) + PROBE_RESULT_S
-            is_in_time = health.due_at <= soon and deadline <= started_at + HOLD_S
+            is_in_time = health.due_at <= soon and deadline <= started_at + self.hold_s
             if not is_in_time and health.pause_s > NEXT_PROBE_S:  # Frequent probes are always awaited.
                 return None
         else:
             return None
-        held_until = ((run.listening and run.listening.gap_since) or started_at) + HOLD_S
-        have_expired = run.listening and run.listening.since >= held_until
-        return deadline if have_expired else min(deadline, held_until - HANDOVER_S)
+        held_until = ((run.listening and run.listening.gap_since) or started_at) + self.hold_s
+        is_holding = self.hold_s > 0 and (not run.listening or run.listening.since < held_until)
+        return min(deadline, held_until - HANDOVER_S) if is_holding else deadline

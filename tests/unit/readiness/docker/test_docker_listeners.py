@@ -6,8 +6,10 @@ import socket
 
 import pytest
 
+from kvstore.cli.commands.route.builtin import builtin
 from kvstore.services.readiness.docker.habits import DOCKER, PODMAN, read_habits
 from kvstore.services.readiness.docker.listeners import FIRST_RETRY_S, ListenerWatch
+from kvstore.services.readiness.docker.record import DEFAULT_HOLD_S
 from tests.support.depth import scaled
 from tests.support.fixtures.docker import document, healthcheck
 from tests.support.fixtures.docker_host import DockerHost
@@ -148,3 +150,57 @@ def test_the_wait_for_a_probe_ends_before_held_requests_expire(stop_s, start_s, 
     assert not is_served(host)
     host.engine.advance(3)
     assert is_served(host) == is_cut_short
+
+
+@pytest.mark.parametrize(
+    ("hold_s", "habits", "seconds", "fails_at", "listens_at", "served_at"),
+    [
+        # The examples in container-labels.md, if the next probe shows no result.
+        (20, PODMAN, {"Interval": 30}, 0, 2, 2),
+        (20, DOCKER_28, {"StartPeriod": 60}, 5, 6, 13),
+        (10, DOCKER_28, {"StartPeriod": 60}, 5, 6, 8.5),
+        (7, DOCKER_28, {"StartPeriod": 60}, 5, 6, 6),
+        # No request is held when the application listens, so the wait is not cut short.
+        (5, DOCKER_28, {"StartPeriod": 60}, 5, 6, 13),
+        (0, DOCKER_28, {"StartPeriod": 60}, 5, 6, 13),
+        # An infrequent probe is awaited only if the proxy holds requests until its result.
+        (20, PODMAN, {"Interval": 10}, 0, 4, 13),
+        (12, PODMAN, {"Interval": 10}, 0, 4, 4),
+        (0, PODMAN, {"Interval": 10}, 0, 4, 4),
+        (20, DOCKER, {"Interval": 10}, 10, 15, 15),
+        (60, DOCKER, {"Interval": 10}, 10, 15, 23),
+        # A long hold does not make a distant probe worth waiting for.
+        (3600, PODMAN, {"Interval": 30}, 0, 2, 2),
+        (3600, DOCKER_28, {"StartPeriod": 60}, 5, 6, 13),
+    ],
+)
+def test_the_wait_for_a_probe_follows_the_hold_time(hold_s, habits, seconds, fails_at, listens_at, served_at):
+    host, settings = DockerHost(), {name: value * 10**9 for name, value in seconds.items()}
+    host.containers.site.habits, host.containers.hold_s = habits, hold_s
+    host.engine.start(document(labels={"kvstore.route": "a.example"}, healthcheck=settings))
+    host.engine.advance(fails_at)
+    host.engine.probe("a", passes=False)
+    host.engine.advance(listens_at - fails_at)
+    listen(host)
+    if served_at > listens_at:
+        assert not is_served(host)
+        host.engine.advance(served_at - listens_at - 1)
+        assert not is_served(host)
+        host.engine.advance(1)
+    assert is_served(host)
+
+
+def test_without_holding_a_result_that_has_not_been_polled_is_awaited_before_and_after_listening():
+    host = started()
+    host.containers.hold_s = 0
+    host.settle()
+    host.engine.send("exec_die", "a")
+    assert not is_served(host)
+    listen(host)
+    assert not is_served(host)
+    host.engine.advance(3)
+    assert is_served(host)
+
+
+def test_the_assumed_hold_time_is_the_default_of_the_proxy():
+    assert builtin.make_context("builtin", []).params["hold"] == DEFAULT_HOLD_S

@@ -21,7 +21,7 @@ from tests.support.fixtures.docker import document
 
 ID, NOW = "a" * 64, 1000.0
 RUNNING = read_container(document())
-SKETCHED = Record(sketch(ID, {}))
+SKETCHED = Record(sketch(ID, {}), hold_s=20)
 CONFIRMED = SKETCHED.apply(RUNNING, NOW)
 DOUBTED = CONFIRMED.apply(Doubted(False, "late"), NOW)
 
