@@ -98,6 +98,7 @@ class Run:
     signals: frozenset[str] = frozenset()  # all, because the stop signal may not be known yet
     was_stopped: bool | None = None  # whether a user caused the exit; None unless the exit was seen
     listening: Listening | None = None  # None until the application has been seen to listen
+    gap_since: float | None = None  # from the last Listening, even if a description has reset that
     poll_until: float = 0.0  # the Unix time until which a probe's result is expected
     probed_at: float | None = None  # the Unix time of the last sign of a probe before `listening`
     duration_s: float = 0.0  # set at the exit, if the start is known
@@ -185,7 +186,7 @@ class Record:
                 run = replace(run, poll_until=poll_until, probed_at=run.probed_at if run.listening else now)
                 return replace(self, run=run)
             case Listening():
-                return replace(self, run=replace(run, listening=event))
+                return replace(self, run=replace(run, listening=event, gap_since=event.gap_since))
             case Fact():
                 error = "" if event is Fact.REMOVED else self.error
                 return replace(self, facts=self.facts | event, error=error)
@@ -230,6 +231,6 @@ class Record:
                 return None
         else:
             return None
-        held_until = ((run.listening and run.listening.gap_since) or started_at) + self.hold_s
+        held_until = (run.gap_since or started_at) + self.hold_s
         is_holding = self.hold_s > 0 and (not run.listening or run.listening.since < held_until)
         return min(deadline, held_until - HANDOVER_S) if is_holding else deadline

@@ -1,11 +1,12 @@
 """The table of states and events in record.py."""
 
-from dataclasses import FrozenInstanceError, fields
+from dataclasses import FrozenInstanceError, fields, replace
 
 import pytest
 
 from kvstore.services.readiness.docker.description import Phase, read_container, sketch
 from kvstore.services.readiness.docker.habits import Event
+from kvstore.services.readiness.docker.healthcheck import Health, Verdict
 from kvstore.services.readiness.docker.record import (
     Doubted,
     Fact,
@@ -56,6 +57,12 @@ def test_a_description_clears_only_the_error_and_the_stale_facts():
 def test_a_doubted_container_runs_until_it_loses_an_interface():
     assert DOUBTED.container is CONFIRMED.container and not DOUBTED.error
     assert DOUBTED.apply(Doubted(True, ""), NOW).container.phase is Phase.EXITED
+
+
+def test_a_gap_still_limits_the_wait_after_a_restart_that_only_a_description_shows():
+    record = CONFIRMED.apply(Listening(NOW, gap_since=NOW - 17), NOW)
+    record = record.apply(replace(RUNNING, started_at=NOW, health=Health(Verdict.NO_RESULT)), NOW)
+    assert record.apply(Probed(False), NOW).probe_deadline == NOW + 1.5
 
 
 @pytest.mark.parametrize("value", [CONFIRMED, CONFIRMED.run, CONFIRMED.container])
