@@ -1,7 +1,7 @@
 """Holds all that is known about one container. A record is frozen, and Record.apply() returns the next one. Pure.
 
-| Event      | Occasion                          | Knowledge            | Other effects                                |
-| Event      | the engine reports a change       | unchanged            | `start` begins a Run; a stop is immediate    |
+| Change     | Occasion                          | Knowledge            | Other effects                                |
+| Event      | the engine reports a change       | unchanged            | `start` begins a Run; stop signal: STOPPING  |
 | Container  | an inspection succeeds            | any -> CONFIRMED     | clears the error and the STALE facts         |
 | Unparsable | a description cannot be parsed    | any -> SKETCHED      | sets the error                               |
 | Doubted    | an inspection or the engine fails | CONFIRMED -> DOUBTED | a lost interface means EXITED                |
@@ -9,8 +9,11 @@
 | Probed     | an exec may be a HEALTHCHECK      | unchanged            | before Listening, starts a wait for a result |
 | Listening  | a first connection is accepted    | unchanged            | makes the failures so far *early*            |
 
+A container remains STOPPING until it exits or starts again, even if an inspection describes it as running.
+
 A RUNNING container is served if it is healthy. If its HEALTHCHECK has no result, or has only failed early, judge() lets
-an explicit check decide immediately, and a site's default check after `probe_deadline`, unless a replica is healthy.
+an explicit check decide immediately. A site's default check decides after `probe_deadline`, or immediately if that is
+None, but never if a replica is healthy or the HEALTHCHECK's interval is at most 5 s.
 """
 
 from __future__ import annotations
@@ -96,7 +99,7 @@ class Run:
     """What the announcer has observed since a container's last start, and no description shows."""
 
     signals: frozenset[str] = frozenset()  # all, because the stop signal may not be known yet
-    was_stopped: bool | None = None  # whether a user caused the exit; None unless the exit was seen
+    was_stopped: bool | None = None  # True after a requested stop, False after any other exit, else None
     listening: Listening | None = None  # None until the application has been seen to listen
     gap_since: float | None = None  # from the last Listening, even if a description has reset that
     poll_until: float = 0.0  # the Unix time until which a probe's result is expected
@@ -208,6 +211,7 @@ class Record:
             run = replace(run, was_stopped=True)
         elif event.action == "die":
             if run.was_stopped is None:
+                # Podman reports no signals, so there the exit status implies a stop.
                 was_stopped = event.implies_stop or run.is_signaled(container)
                 run = replace(run, was_stopped=was_stopped, duration_s=now - (container.started_at or now))
             run = replace(run, signals=frozenset())
@@ -219,7 +223,9 @@ class Record:
 
     def _probe_deadline(self) -> float | None:
         """Returns until when the probe after an early failure is awaited. The application may still be warming up,
-        which only that probe can tell. The wait ends before the requests that the proxy holds would expire."""
+        which only that probe can tell. The wait ends before the requests that the proxy holds would expire.
+
+        Returns None if no probe is awaited. For a probe due at 5.5 s, the deadline is 5.5 s + PROBE_RESULT_S."""
         health, run, started_at = self.container.health, self.run, self.container.started_at
         if health.verdict is Verdict.NO_RESULT and run.probed_at is not None:
             deadline = run.probed_at + PROBE_RESULT_S  # A first failure shows only at the next poll.

@@ -6,15 +6,19 @@ up `hold_s` after the event, or `hold_s` after it was first held, whichever is s
     State       The route...                                Event that begins the gap         When the time is up
     unknown     matches no claim                            none: 404 immediately
     moved       has no owner, and is not replaced           it lost its last instance         wider route, or 404
-    covered     has only a cover, but a lister is starting  it lost its last lister           the cover
-    restarting  has only a cover (Phase.RESTARTING)         it lost its last lister           the cover
+    starting    has only covers, and a lister is starting   it lost its last lister           the covers
+    restarting  has only covers, and awaits its lister      it lost its last lister           the covers
     serving     has a candidate that accepts the request    none: forwarded immediately
     refusing    has only candidates that are down           the first refusal                 502 or 503
     empty       has no candidate, or is not loaded yet      it lost its last candidate        503
 
-A *lister* is a usable instance that lists exactly the route. A *cover* is a usable instance of the same service that
-lists a wider route, such as example.com for example.com/api. The proxy's start counts as the loss of every lister.
-A moved route is held because 404 would tell clients and caches that the site does not exist.
+A route's *owner* is the service that claims it. A *lister* is a usable instance of the owner that lists exactly the
+route, and a *cover* is one that lists a wider route, such as example.com for example.com/api. The *candidates* are the
+listers, or else the covers. The proxy's start counts as the loss of every lister.
+
+A route *awaits* its last lister if that instance listed no wider route, and was deregistered without a drain or a
+weight of 0. The wait ends when a new cover becomes ready. In all other cases, the covers serve immediately. A moved
+route is held because 404 would tell clients and caches that the site does not exist.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ restart between two health checks, and no update reports that a starting instanc
 
 
 class Forward:
-    """The request goes to a service. `outlasted` is a restart for which its time is up, so that a cover may get it."""
+    """The request goes to a service. `outlasted` is set if the route is restarting but the request's time is up."""
 
     def __init__(self, service: str, route: Route | None, outlasted: RouteState | None = None) -> None:
         self.service, self.route, self.outlasted = service, route, outlasted
@@ -99,7 +103,7 @@ class Resolver:
             return Forward(service, route)
         if route is not None and not isinstance(previous, Failure):
             if successor := self._successor(service, route, previous.successor if previous else ""):
-                own = self._listed(service, route)  # covered
+                own = self._listed(service, route)  # starting
                 if own.phase is not Phase.SERVING and now < (limit := self._limit(own.since, held_since)):
                     return Hold(service, min(limit, now + RECONNECT_S), Forward(service, route), successor)
         restart = listings.restart(route)
