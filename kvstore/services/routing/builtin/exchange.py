@@ -42,7 +42,7 @@ from kvstore.services.routing.builtin.headers import (
 )
 from kvstore.services.routing.builtin.messages import LAST_CHUNK, InvalidMessage, Request, Response, chunk
 from kvstore.services.routing.builtin.pool import InstanceConnection
-from kvstore.services.routing.builtin.retry import IDEMPOTENT_METHODS, Fault, may_retry
+from kvstore.services.routing.builtin.retry import IDEMPOTENT_METHODS, MAX_DELIVERIES, Fault, may_retry
 from kvstore.services.routing.builtin.tunnel import Tunnel
 from kvstore.services.routing.builtin.upstreams import Upstream
 
@@ -91,7 +91,7 @@ class Exchange:
         self.route_path = b""  # the path of the matching route; set only if the service has route options
         self.cookie_header = b""  # a Set-Cookie line that is added to the instance's response
         self.counted_service = ""  # the service that has counted the request, which may be routed repeatedly
-        self.reset_count = 0  # attempts that ended with a broken connection
+        self.delivery_count = 0  # the failed attempts that may have reached an application
         self._client = request.connection
         self._consumer: Connection | None = None  # the client, if it is an HTTP/2 stream
         self._timeout_s = timeout_s
@@ -121,6 +121,11 @@ class Exchange:
         """Sets a permanent redirect that keeps the request's method."""
         self.respond(308, b"", b"Location: %b\r\n" % url)
 
+    def may_repeat(self, fault: Fault) -> bool:
+        """Returns whether the request may be sent again after an attempt has failed."""
+        is_safe = may_retry(fault, self.request.method, is_body_replayable=self.is_replayable)
+        return is_safe and self.delivery_count < MAX_DELIVERIES
+
     async def buffer_body(self) -> None:
         """Reads the request's body unless it is streamed. Raises RequestFailed."""
         while not self._is_streamed and not self.request.is_complete:
@@ -144,18 +149,17 @@ class Exchange:
         Raises UpstreamFailed and RequestFailed.
         """
         self.instance_id = upstream.instance.id
-        is_repeatable = self.request.method in IDEMPOTENT_METHODS and not self._is_streamed
+        delivered_before = self.delivery_count
+        is_repeatable = (
+            not delivered_before and self.request.method in IDEMPOTENT_METHODS and not self._is_streamed
+        )
         connection = upstream.pool.take_private(self._client) or upstream.pool.take(is_repeatable)
         if connection is not None:
             try:
                 return await self._forward(upstream, connection, on_status)
             except UpstreamFailed as error:
-                # An instance may close an idle connection just as it is reused. That is not a failure.
-                is_stale = error.fault is not Fault.TIMEOUT and not connection.has_response()
-                if connection.is_host_dead or not (
-                    is_stale
-                    and may_retry(error.fault, self.request.method, is_body_replayable=self.is_replayable)
-                ):
+                # An instance may close an idle connection just as it is reused. That is not its failure.
+                if connection.is_host_dead or connection.has_response() or not self.may_repeat(error.fault):
                     raise
         try:
             connection = await upstream.connect(may_wait)
@@ -165,12 +169,19 @@ class Exchange:
             raise UpstreamFailed(Fault.CONNECT_FAILED, text) from cause
         is_vacant = upstream.is_vacant()
         # A repeatable request can afford one reset, so it does not wait: the application may have returned.
-        if is_vacant and (self.reset_count > 0 or not is_repeatable):
+        if not is_repeatable and (is_vacant or (delivered_before and upstream.may_be_forwarded())):
             if await upstream.is_refused_late(connection):
                 text = f"nothing listens behind the published port {upstream.instance.address}"
                 raise UpstreamFailed(Fault.CONNECT_FAILED, text)
             is_vacant = False
-        await self._forward(upstream, connection, on_status)
+        try:
+            await self._forward(upstream, connection, on_status)
+        except UpstreamFailed:
+            # An exiting process, or its port forwarder, may accept a connection after it has closed the pooled one. It
+            # exits only once, so only one of the two attempts can have reached it.
+            if self.delivery_count == delivered_before + 2 and not await upstream.accepts_connections():
+                self.delivery_count -= 1
+            raise
         if is_vacant:
             upstream.end_vacancy()
 
@@ -178,7 +189,7 @@ class Exchange:
         self, upstream: Upstream, instance: InstanceConnection, on_status: Callable[[int], None]
     ) -> None:
         """Performs the exchange on one connection, and then returns it to the pool or closes it."""
-        request, is_reusable = self.request, False
+        request, is_reusable, is_endless = self.request, False, False
         announced_instance = upstream.instance
         strip = self.route_path if announced_instance.strip_prefix else b""
         timeout_ms = announced_instance.response_timeout_ms
@@ -214,7 +225,9 @@ class Exchange:
                 self._set_response(response, body)
             else:
                 on_status(response.status)
-                await self._stream(response)
+                is_endless = request.method == "GET" and _is_event_stream(response)
+                upstream.event_stream_count += is_endless
+                await self._stream(upstream, response)
             is_reusable = self._is_sent and response.is_complete and response.keeps_alive
         except TimeoutError as timeout:
             if self._is_waiting_for_client:
@@ -222,8 +235,10 @@ class Exchange:
             raise UpstreamFailed(Fault.TIMEOUT, _error_text(timeout)) from timeout
         except (OSError, InvalidMessage) as error:
             fault = Fault.CONNECT_FAILED if instance.is_undelivered and self.is_replayable else Fault.RESET
+            self.delivery_count += fault is Fault.RESET
             raise UpstreamFailed(fault, _error_text(error)) from error
         finally:
+            upstream.event_stream_count -= is_endless
             instance.relay = instance.consumer = None
             if upload is not None:
                 upload.cancel()
@@ -301,7 +316,7 @@ class Exchange:
         except OSError:
             pass
 
-    async def _stream(self, response: Response) -> None:
+    async def _stream(self, upstream: Upstream, response: Response) -> None:
         """Streams the response to the client. Any failure aborts the client's connection, and raises nothing."""
         request, client = self.request, self._client
         is_chunked = response.length is None and request.version == "1.1"
@@ -310,9 +325,7 @@ class Exchange:
         self._write_head(response, framing)
         client.streaming_since = asyncio.get_running_loop().time()
         response.connection.relay = functools.partial(self._relay, response, is_chunked)
-        if response.length is None and response.headers.get(b"content-type", b"").lower().startswith(
-            b"text/event-stream"
-        ):
+        if _is_event_stream(response):
             client.end_stream = functools.partial(response.connection.end, _StreamEnded())
         while not response.is_complete:
             try:
@@ -328,6 +341,8 @@ class Exchange:
                 keeps_alive = False
                 break
             except (OSError, InvalidMessage, RequestFailed) as error:
+                if isinstance(error, TimeoutError) and self._may_pause(upstream, response):
+                    continue
                 log.warning("%s failed in the middle of a response: %s", self.instance_id, _error_text(error))
                 self.status = response.status
                 return client.abort()
@@ -335,6 +350,16 @@ class Exchange:
             client.write(LAST_CHUNK)
         client.streaming_since, client.end_stream = math.inf, None
         self.status, self.keeps_alive = response.status, keeps_alive
+
+    def _may_pause(self, upstream: Upstream, response: Response) -> bool:
+        """Returns whether a response outlasts the timeout, as a ready instance's event stream does by default."""
+        # Only data reveals whether a client that has closed its sending side is still there.
+        is_half_closed = self._consumer is None and self._client.is_ended
+        is_open = self._is_sent and not is_half_closed and not response.connection.is_ended
+        has_own_timeout = upstream.instance.response_timeout_ms > 0
+        return (
+            _is_event_stream(response) and is_open and upstream.is_listed_as_ready() and not has_own_timeout
+        )
 
     def _relay(self, response: Response, is_chunked: bool, data: bytes) -> bool:
         """Writes body data to the client directly from data_received(), while the data is in the CPU's cache. Bypassing
@@ -390,6 +415,11 @@ class Exchange:
 
     def _write_head(self, response: Response, framing: bytes) -> None:
         self._client.write(response_head(self.request, response, self.cookie_header + framing))
+
+
+def _is_event_stream(response: Response) -> bool:
+    content_type = response.headers.get(b"content-type", b"").lower()
+    return response.length is None and content_type.startswith(b"text/event-stream")
 
 
 def _check_descriptors() -> None:

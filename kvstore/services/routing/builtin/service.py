@@ -4,9 +4,9 @@ What happens to a request:
 
 - Only the candidates of the request's route are tried, and their standbys as a last resort (candidates.py).
 - No connection to an instance: the next one is tried, whatever the method, because nothing was sent.
-- Connection reset before the response began: another instance is tried, at most MAX_RESETS times, if the method is
-  idempotent and the body can be sent again.
-- Both kinds of retries need budget (retry.py), and no instance gets the request twice.
+- Connection reset before the response began: another instance is tried if the method is idempotent and the body can be
+  sent again. The request may have been delivered, so it is repeated only once (Exchange.may_repeat).
+- Both kinds of retries need budget (retry.py), and no instance is tried twice.
 - The connect timeout only serves to fail over. The last candidate, which may be an instance that was passed over for
   being slow to accept, has as long to accept as to respond.
 - A session leaves a ready instance only if one of its own requests fails there.
@@ -33,7 +33,7 @@ from kvstore.services.routing.builtin.headers import NO_PROXIES, TrustedProxies
 from kvstore.services.routing.builtin.holding.listed import RouteState
 from kvstore.services.routing.builtin.holding.resolver import Failure, Forward, Reject
 from kvstore.services.routing.builtin.listings import Listings
-from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
+from kvstore.services.routing.builtin.retry import Fault, RetryBudget
 from kvstore.services.routing.builtin.route_options import slash_location
 from kvstore.services.routing.builtin.upstreams import LOOP_DETECTED, Timeouts, Upstream
 from kvstore.services.routing.candidates import listed_path
@@ -42,7 +42,6 @@ from kvstore.shared.routes import Route, RouteTable
 from kvstore.shared.shares import TrafficSplit
 from kvstore.shared.system.own_ports import OwnPorts
 
-MAX_RESETS: Final = 2
 SESSION_CONNECT_S: Final = 3.5
 """The seconds for which a session waits for its instance to accept. TCP repeats a dropped SYN after 1 s and 3 s."""
 GATEWAY_ERRORS: Final = frozenset((502, 503, 504))  # statuses that count as failures of the instance
@@ -197,13 +196,8 @@ class ServiceProxy:
                 if error.fault is not Fault.CONNECT_FAILED:  # 503 only if no instance accepted a connection
                     fault = error.fault
                 if error.fault is Fault.RESET:
-                    exchange.reset_count += 1
                     reset_upstreams.append(upstream)
-                method, is_replayable = exchange.request.method, exchange.is_replayable
-                if (
-                    not may_retry(error.fault, method, is_body_replayable=is_replayable)
-                    or exchange.reset_count > MAX_RESETS
-                ):
+                if not exchange.may_repeat(error.fault):
                     break
                 has_other = self._rotation(route).has_other(tried)
                 if error.fault is Fault.CONNECT_FAILED and isinstance(error.__cause__, TimeoutError):

@@ -55,12 +55,12 @@ class Upstream(Candidate):
         self.answers = [0] * 10  # the number of responses, by the first digit of the status
         self.faults = dict.fromkeys(Fault, 0)
         self.websockets: set[Tunnel] = set()  # add to this set with add_websocket()
+        self.event_stream_count = 0  # in response to GET; their clients reconnect when they end
         self._timeouts = timeouts
         self.is_looping = False  # whether the latest response had the status LOOP_DETECTED
         self._own_ports = own_ports
-        self._is_proxy: bool | None = (
-            None  # whether the address is the proxy's own; None until that is needed
-        )
+        # Whether the address is the proxy's own; None until that is needed.
+        self._is_proxy: bool | None = None
         self._is_retired = False
         self._drain_timer: asyncio.TimerHandle | None = None
         self._probe: asyncio.Task[bool] | None = None
@@ -118,10 +118,10 @@ class Upstream(Candidate):
 
     def probe_forwarder(self) -> None:
         """Finds out in the background whether a vacant forwarder explains a broken request."""
-        if self._may_be_forwarded() and (self._probe is None or self._probe.done()):
+        if self.may_be_forwarded() and (self._probe is None or self._probe.done()):
             self._probe = asyncio.create_task(self.accepts_connections())
 
-    def _may_be_forwarded(self) -> bool:
+    def may_be_forwarded(self) -> bool:
         guard = self.instance.guard
         return guard is not None and not guard.interface
 
@@ -132,7 +132,7 @@ class Upstream(Candidate):
             connection = await self.connect()
         except OSError:
             return False
-        if self._may_be_forwarded() and await self.is_refused_late(connection):
+        if self.may_be_forwarded() and await self.is_refused_late(connection):
             if not connection.has_response():
                 self._vacant_instance, self._vacant_until = instance, time.monotonic() + VACANT_S
             return False

@@ -5,8 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.services.routing.builtin.retry import Fault
-from kvstore.services.routing.builtin.service import MAX_RESETS
+from kvstore.services.routing.builtin.retry import MAX_DELIVERIES, Fault
 from kvstore.services.routing.directory import Directory
 from kvstore.shared.system.address_guard import own_guard
 from tests.support.routing.instances import local_proxy, name_responder, read_head
@@ -70,7 +69,7 @@ async def test_requests_are_held_for_as_long_as_the_forwarder_is_vacant(method):
         assert await send(local, "POST", "/first") == 502
         await until(upstream.is_vacant)
         request = asyncio.create_task(send(local, method, "/held"))
-        while upstream.faults[Fault.CONNECT_FAILED] <= MAX_RESETS and not request.done():
+        while upstream.faults[Fault.CONNECT_FAILED] <= MAX_DELIVERIES and not request.done():
             local.proxy.held.release_all()
             await asyncio.sleep(0.01)
         forwarder.is_vacant = False
