@@ -128,6 +128,10 @@ class StreamCall(Protocol):
     usage: Usage
 
     @property
+    def retransmission_count(self) -> int:
+        """How often in a row TCP has retransmitted data to the client without an acknowledgment; 0 if unknown."""
+
+    @property
     def buffered_bytes(self) -> int:
         """The bytes passed to send() that have not been written to the socket. A handler that can produce unlimited
         output must pause at its own limit, and resume when StreamHandler.drained() is called."""

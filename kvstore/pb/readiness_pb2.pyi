@@ -1,8 +1,9 @@
 from kvstore.pb import etcdserverpb_pb2 as _etcdserverpb_pb2
+from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from collections.abc import Mapping as _Mapping
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
 from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
@@ -68,12 +69,61 @@ class AnnounceResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[_etcdserverpb_pb2.ResponseHeader, _Mapping]] = ..., kind: _Optional[_Union[AnnounceResponse.Kind, str]] = ..., lease_id: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., old_login: _Optional[bool] = ...) -> None: ...
 
 class HintsRequest(_message.Message):
-    __slots__ = ("key", "range_end")
+    __slots__ = ("key", "range_end", "report")
     KEY_FIELD_NUMBER: _ClassVar[int]
     RANGE_END_FIELD_NUMBER: _ClassVar[int]
+    REPORT_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     range_end: bytes
-    def __init__(self, key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
+    report: DrainReport
+    def __init__(self, key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., report: _Optional[_Union[DrainReport, _Mapping]] = ...) -> None: ...
+
+class DrainReport(_message.Message):
+    __slots__ = ("name", "revision", "request_counts")
+    class RequestCountsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_COUNTS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    revision: int
+    request_counts: _containers.ScalarMap[str, int]
+    def __init__(self, name: _Optional[str] = ..., revision: _Optional[int] = ..., request_counts: _Optional[_Mapping[str, int]] = ...) -> None: ...
+
+class RoutersRequest(_message.Message):
+    __slots__ = ("key", "absent_hosts")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    ABSENT_HOSTS_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    absent_hosts: bool
+    def __init__(self, key: _Optional[bytes] = ..., absent_hosts: _Optional[bool] = ...) -> None: ...
+
+class RoutersResponse(_message.Message):
+    __slots__ = ("header", "routers", "absent_hosts")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    ROUTERS_FIELD_NUMBER: _ClassVar[int]
+    ABSENT_HOSTS_FIELD_NUMBER: _ClassVar[int]
+    header: _etcdserverpb_pb2.ResponseHeader
+    routers: _containers.RepeatedCompositeFieldContainer[Router]
+    absent_hosts: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, header: _Optional[_Union[_etcdserverpb_pb2.ResponseHeader, _Mapping]] = ..., routers: _Optional[_Iterable[_Union[Router, _Mapping]]] = ..., absent_hosts: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class Router(_message.Message):
+    __slots__ = ("name", "revision", "request_count", "is_cut_off")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_COUNT_FIELD_NUMBER: _ClassVar[int]
+    IS_CUT_OFF_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    revision: int
+    request_count: int
+    is_cut_off: bool
+    def __init__(self, name: _Optional[str] = ..., revision: _Optional[int] = ..., request_count: _Optional[int] = ..., is_cut_off: _Optional[bool] = ...) -> None: ...
 
 class Hint(_message.Message):
     __slots__ = ("kind", "key", "value", "revision")

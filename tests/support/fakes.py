@@ -9,6 +9,7 @@ class FakeCall:
 
     deadline = None
     congested = False
+    retransmission_count = 0
     client = "fake"
 
     def __init__(self, metadata=None, common_name=""):

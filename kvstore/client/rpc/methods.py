@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 from kvstore.pb import changes_pb2 as changes
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb import quota_pb2 as quota
+from kvstore.pb import readiness_pb2 as readiness
 from kvstore.pb.certificates_pb2 import CertificatesStatusRequest, CertificatesStatusResponse
 from kvstore.pb.overview_pb2 import ClientsRequest, ClientsResponse
 from kvstore.pb.readiness_pb2 import AnnounceRequest, AnnounceResponse, Hint, HintsRequest
@@ -56,6 +57,7 @@ SNAPSHOT = etcd("Maintenance/Snapshot", pb.SnapshotRequest, pb.SnapshotResponse)
 HASH_KV = etcd("Maintenance/HashKV", pb.HashKVRequest, pb.HashKVResponse)
 ANNOUNCE = Method("/kvstore.v1.Readiness/Announce", AnnounceRequest, AnnounceResponse)
 HINTS = Method("/kvstore.v1.Readiness/Hints", HintsRequest, Hint)
+ROUTERS = Method("/kvstore.v1.Readiness/Routers", readiness.RoutersRequest, readiness.RoutersResponse)
 CLIENTS = Method("/kvstore.v1.Overview/Clients", ClientsRequest, ClientsResponse)
 CHANGES_LIST = Method("/kvstore.v1.Changes/List", changes.ChangesListRequest, changes.ChangesListResponse)
 CHANGES_VERSIONS = Method(

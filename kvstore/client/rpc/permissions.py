@@ -68,6 +68,7 @@ def _needs(request: Any) -> Iterator[Need]:
             "RangeRequest"
             | "WatchCreateRequest"
             | "HintsRequest"
+            | "RoutersRequest"
             | "ChangesListRequest"
             | "ChangesVersionsRequest"
         ):

@@ -63,7 +63,7 @@ RULES: Mapping[str, Rule] = {
     **_rules("v3lockpb.Lock", Rule.REQUEST, "Lock Unlock"),
     **_rules("v3electionpb.Election", Rule.REQUEST, "Campaign Proclaim Leader Observe Resign"),
     **_rules("kvstore.v1.Readiness", Rule.MESSAGE, "Announce"),
-    **_rules("kvstore.v1.Readiness", Rule.REQUEST, "Hints"),
+    **_rules("kvstore.v1.Readiness", Rule.REQUEST, "Hints Routers"),
     **_rules("kvstore.v1.Overview", Rule.USER, "Watch Routed"),
     **_rules("kvstore.v1.Overview", Rule.ROOT, "Clients"),
     **_rules("kvstore.v1.Certificates", Rule.ROOT, "Status"),

@@ -108,7 +108,7 @@ class StreamHttpCall(HttpCall):
     def __init__(self, metadata: Mapping[str, str], deadline: float | None, client: Hashable = None) -> None:
         super().__init__(metadata, deadline, client)
         self.ending: Answer | None = None  # set only by finish()
-        self.buffered_bytes = 0
+        self.buffered_bytes = self.retransmission_count = 0
         self._queue: deque[bytes] = deque()
         self._has_work = asyncio.Event()
         self._has_room = asyncio.Event()

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from kvstore.client import Client
+from kvstore.services.routing.drain_reports import DrainReporter, RequestCounter
 from kvstore.services.routing.route_feed import RouteFeed
 from kvstore.services.routing.service_feed import ServicesFollower, Update
 from kvstore.services.routing.view import DEFAULT_KEEP_S, View
@@ -107,6 +108,11 @@ class DirectoryWatcher:
     def error(self) -> Exception | None:
         """The error that currently keeps the instances from being updated, if any."""
         return next(filter(None, (follower.store_error for follower in self._followers)), None)
+
+    def report_drains(self, count_requests: RequestCounter) -> None:
+        """Makes this router confirm drains. Call it before run(), and only if `pass_on` takes effect immediately."""
+        for follower in self._followers:
+            follower.reporter = DrainReporter(follower.apply_drains, count_requests, self.listed)
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:

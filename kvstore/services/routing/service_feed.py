@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from functools import partial
 
 from kvstore.client import Client
@@ -18,9 +18,10 @@ from kvstore.client.results import Event, KeyValue
 from kvstore.pb.readiness_pb2 import Hint
 from kvstore.services.prefix_follower import PrefixFollower
 from kvstore.services.routing.differences import difference
+from kvstore.services.routing.drain_reports import DrainReporter
 from kvstore.services.routing.hints import receive_hints
 from kvstore.services.routing.view import View
-from kvstore.shared.instance import ROOT, Instance, service_from_key
+from kvstore.shared.instance import ROOT, Instance, drained_key, service_from_key
 from kvstore.shared.instance_table import Item, with_example
 from kvstore.shared.shares import TrafficSplit
 
@@ -55,6 +56,7 @@ class ServicesFollower(PrefixFollower):
         """`update_for` returns the function that receives a service's instances. `on_change` is called before that
         function, and also after changes that affect no serving instance. See View for `keep_s`."""
         super().__init__(client, prefix)
+        self.reporter: DrainReporter | None = None  # set if this router can confirm drains
         self._keep_s = keep_s
         self._update_for = update_for
         self._on_loaded = on_loaded
@@ -75,9 +77,18 @@ class ServicesFollower(PrefixFollower):
             by_service.setdefault(service_from_key(event.kv.key), []).append(event)
         for service, service_events in by_service.items():
             self._feed(service).apply(service_events, revision)
+        if self.reporter and any(event.type == "PUT" and drained_key(event.kv.key) for event in events):
+            self.reporter.drained.set()
+
+    def apply_drains(self) -> tuple[int, dict[str, Set[bytes]]]:
+        """Passes on all postponed drains. Returns the revision, and the keys of the drained instances by service."""
+        drains = {service: feed.drained for service, feed in self._feeds.items() if feed.drained}
+        for service in drains:
+            self.flush(service)
+        return self.revision, drains
 
     async def while_watching(self) -> None:
-        await receive_hints(self.client, self.prefix, self._on_hint)
+        await receive_hints(self.client, self.prefix, self._on_hint, self.reporter)
 
     def close(self) -> None:
         for feed in self._feeds.values():
@@ -133,6 +144,10 @@ class ServiceFeed:
         self._expiry_timer: asyncio.TimerHandle | None = None  # calls _expire
         self._update_timer: asyncio.TimerHandle | None = None  # calls _update_now
         self._rested_at = 0.0  # when enough time will have elapsed for all updates so far
+
+    @property
+    def drained(self) -> Set[bytes]:
+        return self._view.drained
 
     def load(self, kvs: Iterable[KeyValue], revision: int, *, is_replaced: bool) -> None:
         items = [Item(kv.key, kv.value) for kv in kvs]

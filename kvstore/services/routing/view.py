@@ -21,7 +21,7 @@ Local instances. The announcer on the proxy's host reports the instances that it
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -75,6 +75,11 @@ class View:
     def share(self) -> TrafficSplit | None:
         """The traffic split that determines the weights, or None if the announced weights apply."""
         return next(iter(self._stored.shares.values()), None)
+
+    @property
+    def drained(self) -> Set[bytes]:
+        """The keys of the instances that have a drain."""
+        return self._stored.drained
 
     def _look_up(self, key: bytes) -> Instance | None:
         hint = self._hints.get(key) or self._local.get(key)

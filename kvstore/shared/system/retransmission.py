@@ -15,3 +15,11 @@ def retransmit_evenly(sock: socket.socket) -> None:
     if sys.platform == "linux":
         with contextlib.suppress(OSError):  # Unix sockets and some sandboxes lack the option.
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_THIN_LINEAR_TIMEOUTS, 1)
+
+
+def retransmission_count(sock: socket.socket) -> int:
+    """Returns how often Linux has retransmitted the oldest unacknowledged data, or 0 if that is unknown."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):  # Unix sockets lack the option.
+            return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)[2]  # tcpi_retransmits
+    return 0

@@ -16,7 +16,7 @@ from typing import Final, cast
 from kvstore.rpc import Methods, StreamHandler
 from kvstore.shared.certs_layout import ENROLL_PATH, is_join_name
 from kvstore.shared.scheduler import Scheduler, TimeSlice
-from kvstore.shared.system.retransmission import retransmit_evenly
+from kvstore.shared.system.retransmission import retransmission_count, retransmit_evenly
 from kvstore.transport.wire.address_penalties import AddressPenalties
 from kvstore.transport.wire.call_metrics import CallMetrics
 from kvstore.transport.wire.connection import Connection
@@ -253,7 +253,12 @@ class WireProtocol(asyncio.Protocol):
         )
         connection.common_name, connection.remote = self._common_name, self._address
         connection.usage = self._call_metrics.usages.of(self._host)
+        connection.count_retransmissions = self._count_retransmissions
         return connection
+
+    def _count_retransmissions(self) -> int:
+        sock = None if self._transport is None else self._transport.get_extra_info("socket")
+        return 0 if sock is None else retransmission_count(sock)
 
     def _open_http(self, stream: Stream, has_body: bool) -> StreamHandler:
         assert self._transport is not None and self._http1_factory is not None

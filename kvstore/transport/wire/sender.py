@@ -490,6 +490,10 @@ class Stream:
         return encoded
 
     @property
+    def retransmission_count(self) -> int:
+        return self.connection.count_retransmissions()
+
+    @property
     def buffered_bytes(self) -> int:
         """The number of unsent bytes of this stream. If the stream has unsent bytes and the whole connection is
         congested, the value is CONGESTED instead."""

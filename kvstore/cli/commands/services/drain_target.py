@@ -20,6 +20,10 @@ from kvstore.shared.instance import (
 )
 
 
+class UnknownInstance(CommandFailed):
+    """No instance has the given name."""
+
+
 def find_instances(argument: str, stored: Mapping[bytes, bytes], *, undo: bool) -> dict[bytes, list[str]]:
     """Returns the aliases, by key, of the instances that [SERVICE/]INSTANCE refers to.
 
@@ -63,7 +67,9 @@ def find_instances(argument: str, stored: Mapping[bytes, bytes], *, undo: bool) 
     if len(matches) == 1 or is_one_container:
         return {key: all_aliases[key] for key in sorted(matches)}
     if not matches:
-        raise CommandFailed(f"no instance is named {argument}; kvctl services lists the announced instances")
+        raise UnknownInstance(
+            f"no instance is named {argument}; kvctl services lists the announced instances"
+        )
     names = " or ".join(key.decode().removeprefix(ROOT) for key in sorted(matches))
     raise CommandFailed(f"{argument} is the name of {len(matches)} instances: use {names}")
 

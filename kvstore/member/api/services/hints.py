@@ -16,6 +16,7 @@ from typing import Final
 from kvstore import log
 from kvstore.member.api.hint_delivery import HintDelivery
 from kvstore.member.api.server_stream import ServerStream
+from kvstore.member.api.services.routers import Routers
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.proposals import Done
 from kvstore.member.state.machine import StateMachine
@@ -35,11 +36,12 @@ class Hints:
     """Tracks the routers that subscribe to hints, and sends each hint to those whose key range matches."""
 
     def __init__(self, machine: StateMachine, call_soon: CallSoon) -> None:
+        self.routers = Routers()
         self._machine = machine
         self._delivery = HintDelivery(call_soon, NOTIFIED_MAX)
 
     def open(self, call: StreamCall) -> HintStream:
-        return HintStream(call, self._delivery)
+        return HintStream(call, self._delivery, self.routers)
 
     def announcing(self, key: bytes, value: bytes, lease_id: int) -> bool:
         """Hints that an instance is being announced. Returns False if no router was notified, for example because
@@ -89,17 +91,22 @@ class HintStream(ServerStream[HintsRequest]):
 
     kind = HintsRequest
 
-    def __init__(self, call: StreamCall, delivery: HintDelivery) -> None:
+    def __init__(self, call: StreamCall, delivery: HintDelivery, routers: Routers) -> None:
         super().__init__(call)
+        self._routers = routers
         self._delivery = delivery
         self._subscriber: Watcher | None = None
 
     def begin(self, request: HintsRequest) -> None:
-        self._unsubscribe()
-        self._subscriber = self._delivery.subscribe(self._call, request.key, request.range_end)
+        keys, subscriber = (request.key, request.range_end), self._subscriber
+        if subscriber is None or (subscriber.key, subscriber.range_end) != keys:
+            self._unsubscribe()
+            self._subscriber = self._delivery.subscribe(self._call, *keys)
+        self._routers.record(self._call, request)
 
     def cancelled(self) -> None:
         super().cancelled()
+        self._routers.forget(self._call)
         self._unsubscribe()
 
     def _unsubscribe(self) -> None:

@@ -44,7 +44,7 @@ from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.mvcc.ranges import value_of
 from kvstore.member.state.storage.space import LEASE_COST_BYTES, PUT_COST_BYTES
 from kvstore.pb.internal_pb2 import Announce, AnnounceEnd
-from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse
+from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse, RoutersRequest
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
 from kvstore.shared.author import by_itself, expired
 
@@ -131,6 +131,9 @@ class ReadinessService:
         return {
             "/kvstore.v1.Readiness/Announce": StreamMethod(self.announce),
             "/kvstore.v1.Readiness/Hints": StreamMethod(self.hints.open),
+            "/kvstore.v1.Readiness/Routers": self.context.unary(
+                RoutersRequest, partial(self.hints.routers.respond, self.context)
+            ),
         }
 
     def announce(self, call: StreamCall) -> AnnounceStream:

@@ -21,7 +21,7 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.changes_pb2 import ChangesListRequest, ChangesVersionsRequest
 from kvstore.pb.internal_pb2 import Announce, AuthorizedCommand
 from kvstore.pb.quota_pb2 import QuotaGetRequest
-from kvstore.pb.readiness_pb2 import HintsRequest
+from kvstore.pb.readiness_pb2 import HintsRequest, RoutersRequest
 from kvstore.pb.v3electionpb_pb2 import CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest
 from kvstore.pb.v3lockpb_pb2 import LockRequest, UnlockRequest
 from kvstore.rpc import BACKUP_ROLE
@@ -188,6 +188,7 @@ _RULES: Final[dict[type[Message], Callable[[Access, Lessor, Any], bool]]] = {
     ),
     ChangesListRequest: _may_list_changes,
     ChangesVersionsRequest: lambda access, lessor, request: access.may_read(request.key),
+    RoutersRequest: lambda access, lessor, request: access.may_read(request.key),
     pb.WatchCreateRequest: lambda access, lessor, request: access.may_read(
         request.key or b"\0", request.range_end
     ),

@@ -21,6 +21,7 @@ from __future__ import annotations
 import logging
 import math
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Set
 from functools import partial
 from typing import Final
@@ -118,6 +119,13 @@ class BuiltinProxy:
     @property
     def upstreams(self) -> list[Upstream]:
         return [upstream for service in self.services.values() for upstream in service.upstreams]
+
+    def request_counts(self, service: str) -> Counter[bytes]:
+        """Counts the requests in progress by the key of their instance, except for websockets and event streams."""
+        counts: Counter[bytes] = Counter()
+        for one in self.services[service].upstreams if service in self.services else ():
+            counts[one.instance.key] += one.in_flight_count - len(one.websockets) - one.event_stream_count
+        return counts
 
     def close(self) -> None:
         """Closes the idle connections to instances."""

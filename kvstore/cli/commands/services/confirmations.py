@@ -1,0 +1,94 @@
+"""Asks every member whether its routers have applied a drain, and have finished the drained instance's requests."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from collections.abc import Collection, Mapping
+
+import click
+
+from kvstore.client import Client, ClientError, Unimplemented
+from kvstore.client.endpoints import Endpoint, parse_endpoints
+from kvstore.client.rpc.methods import MEMBER_LIST, ROUTERS
+from kvstore.pb.readiness_pb2 import Router, RoutersRequest, RoutersResponse
+
+MEMBER_TIMEOUT_S = 2.0
+RECONNECT_S = 5.0
+"""The seconds for which a proxy that has disconnected is awaited. This outlasts an election and a reconnection."""
+
+
+class Confirmations:
+    """What the routers of some instances have reported. `keys` are the keys of those instances."""
+
+    def __init__(self, client: Client, keys: Collection[bytes]) -> None:
+        self.obstacles: list[str] = []  # why no confirmation is possible, however long it is awaited
+        self.proxies: set[str] = set()  # the names of the connected proxies that can confirm
+        self._caller, self._keys = client.caller, keys
+        self._reports: list[tuple[bytes, Router]] = []
+        self._seen_at: dict[str, float] = {}  # when each proxy was last connected
+        self._endpoints: Collection[Endpoint] = ()  # one for each member, if all have responded
+        self._is_first_poll = True
+        self._warn = functools.cache(lambda text: click.echo(f"Warning: {text}", err=True))
+
+    async def poll(self) -> None:
+        """Collects the latest reports, and warns once about each host and member that cannot take part."""
+        listed = await self._caller.read(MEMBER_LIST, MEMBER_LIST.request())
+        members = {member.ID: member for member in listed.members if member.clientURLs}
+        # An advertised URL may be unreachable, as behind a published port, so the client's endpoints take precedence.
+        urls = [url for member in members.values() for url in member.clientURLs]
+        advertised = parse_endpoints(urls) if len(members) > 1 else []
+        endpoints = self._endpoints or [*advertised, *self._caller.choice.endpoints]
+        self.obstacles, self._reports = [], []
+        results = zip(endpoints, await asyncio.gather(*map(self._ask, endpoints)))
+        by_id = {found[0].header.member_id: (endpoint, found) for endpoint, found in results if found}
+        responding = [by_id[member_id] for member_id in members if member_id in by_id]
+        missing = [member.name for member in members.values() if member.ID not in by_id]
+        self._endpoints = () if missing else [endpoint for endpoint, _ in responding]
+        self._is_first_poll = False
+        for name in () if self.obstacles else missing:
+            self._warn(f"the member {name} does not respond, so the proxies that use it cannot confirm")
+        for _, responses in responding:
+            for key, response in zip(self._keys, responses, strict=True):
+                self._record(key, response)
+        self.proxies = {router.name for _, router in self._reports}
+
+    async def _ask(self, endpoint: Endpoint) -> list[RoutersResponse]:
+        ask = functools.partial(self._caller.at, endpoint, ROUTERS, timeout_s=MEMBER_TIMEOUT_S)
+        try:
+            return [
+                await ask(RoutersRequest(key=key, absent_hosts=self._is_first_poll)) for key in self._keys
+            ]
+        except Unimplemented:
+            self.obstacles.append(f"the server at {endpoint.target} is etcd or an older kvstore")
+        except ClientError:
+            pass  # poll() names the member, unless another of its endpoints responds.
+        return []
+
+    def _record(self, key: bytes, response: RoutersResponse) -> None:
+        for name in response.absent_hosts:
+            self._warn(f"the host {name} is absent, so its proxy may not take part")
+        for router in response.routers:
+            if router.is_cut_off:
+                self._seen_at.setdefault(router.name, time.monotonic())
+            elif router.HasField("revision"):
+                self._seen_at[router.name] = time.monotonic()
+                self._reports.append((key, router))
+            else:
+                self.obstacles.append(f"the router at {router.name} is not a current built-in proxy")
+
+    def pending(self, drained_at: Mapping[bytes, int]) -> list[str]:
+        """Returns what is still awaited, given the revision at which each instance was drained."""
+        reasons = [] if self.proxies or self.obstacles else ["no proxy is connected to the store"]
+        for key, router in self._reports:
+            if router.revision < drained_at[key]:
+                reasons.append(f"the proxy {router.name} has not confirmed the drain")
+            elif router.request_count:
+                reasons.append(f"the proxy {router.name} has requests in progress")
+        for name in self._seen_at.keys() - self.proxies:
+            if time.monotonic() < self._seen_at[name] + RECONNECT_S:
+                reasons.append(f"the proxy {name} has disconnected")
+            else:
+                self._warn(f"the proxy {name} has disconnected, so it cannot confirm")
+        return reasons + self.obstacles
