@@ -168,12 +168,15 @@ class BuiltinProxy:
                 exchange.reject(503, "this client has too many open connections")
             else:
                 now, held_since = started_at, math.inf
-                while not (
-                    self._intercept_plain is not None
-                    and (exchange.peer.scheme == b"http" or request.target.startswith(b"/.well-known/"))
-                    and await self._intercept_plain(exchange, bool(step.service))
-                ):
-                    previous: Hold | Failure | None = None
+                previous: Hold | Failure | None = None
+                while True:
+                    if self._intercept_plain is not None and not isinstance(previous, Failure):
+                        if exchange.peer.scheme == b"http" or request.target.startswith(b"/.well-known/"):
+                            if await self._intercept_plain(exchange, bool(step.service)):
+                                return
+                            now = time.monotonic()  # A hold would miss the updates during that call.
+                            step = self._resolver.resolve(host, path, min(held_since, now), previous, now)
+                    previous = None
                     if isinstance(step, Hold):
                         previous, held_since = step, min(held_since, now)
                         step = step if await self._hold(exchange, client, step) else step.if_full

@@ -233,3 +233,18 @@ async def test_slowness_never_removes_the_last_instance():
     ) as local:
         assert await asyncio.gather(*(send(local, path="/slow") for _ in range(6))) == [504] * 6
         assert await send(local) == "ok"
+
+
+async def test_a_request_does_not_miss_an_update_while_it_is_intercepted():
+    """The proxy looks for an ACME challenge for seconds before it routes the request."""
+    async with local_proxy(name_responder("a"), only_service="", hold_s=FOREVER_S) as local:
+        directory = Directory({"web": [local.instances["a"]]}, table({"shop.example": "web"}))
+        local.proxy._resolver.routes = None  # as at the proxy's start
+
+        async def intercept(exchange, is_routed):
+            local.proxy.update(directory, {"web"})
+            return False
+
+        local.proxy._intercept_plain = intercept
+        async with asyncio.timeout(10), local.client.get("/", headers={"Host": "shop.example"}) as response:
+            assert await response.text() == "a"

@@ -95,3 +95,11 @@ async def test_a_failure_does_not_count_against_another_route():
     set_instances(resolver, 101.0, a=SHOP, b=API)
     set_routes(resolver, 101.0, SHOP, API)
     assert summary(resolve(resolver, 102, failure)) == API
+
+
+async def test_a_request_that_failed_under_the_previous_owner_waits_for_a_starting_instance():
+    resolver = site(a=SHOP, b=API)
+    set_instances(resolver, 100.0, c=SHOP)
+    resolver.starting_routes = {"web": {API}}
+    failure = Failure(Forward("api", parse_route(API)), Reject("api", 502, "reset"), since=100.0)
+    assert summary(resolve(resolver, 101, failure)) == "hold until 102"

@@ -101,21 +101,24 @@ class Resolver:
         listings = self.listings.get(service)
         if listings is None:  # The first request creates the service.
             return Forward(service, route)
-        if route is not None and not isinstance(previous, Failure):
-            if successor := self._successor(service, route, previous.successor if previous else ""):
+        failure = previous if isinstance(previous, Failure) else None
+        if failure is not None and (failure.attempt.service != service or failure.attempt.route != route):
+            failure = None  # The routes have changed during the attempt.
+        if route is not None and failure is None:
+            awaited = previous.successor if isinstance(previous, Hold) else ""
+            if successor := self._successor(service, route, awaited):
                 own = self._listed(service, route)  # starting
                 if own.phase is not Phase.SERVING and now < (limit := self._limit(own.since, held_since)):
                     return Hold(service, min(limit, now + RECONNECT_S), Forward(service, route), successor)
         restart = listings.restart(route)
         if restart is not None and now < (limit := self._limit(restart.since, held_since)):  # restarting
             return Hold(service, limit, self._no_candidate(service))
-        forward = Forward(service, route, restart)  # serving, unless this very attempt has just failed
-        if not isinstance(previous, Failure) or not _is_same(previous.attempt, forward):
-            return forward
+        if failure is None or failure.attempt.outlasted is not restart:  # serving, until an attempt fails
+            return Forward(service, route, restart)
         # After a change of owner, the gap began no earlier than under the previous owner.
-        if previous.refusal is not None:  # refusing
-            limit = self._limit(max(previous.since, moved_at), held_since)
-            return _hold_or(previous.refusal, limit, now, previous.retry_s)
+        if failure.refusal is not None:  # refusing
+            limit = self._limit(max(failure.since, moved_at), held_since)
+            return _hold_or(failure.refusal, limit, now, failure.retry_s)
         state = listings.state(route)  # empty
         since = now if state.phase is Phase.SERVING else state.since
         return _hold_or(self._no_candidate(service), self._limit(max(since, moved_at), held_since), now)
@@ -184,7 +187,3 @@ class Resolver:
 
 def _hold_or(reject: Reject, limit: float, now: float, retry_s: float = math.inf) -> Hold | Reject:
     return Hold(reject.service, min(limit, now + retry_s), reject) if now < limit else reject
-
-
-def _is_same(one: Forward, other: Forward) -> bool:
-    return one.service == other.service and one.route == other.route and one.outlasted is other.outlasted
