@@ -270,7 +270,10 @@ class Announcer:
         async with self._registered() as registration:
             self._start_checking(probe, started_at)
             reason = await self._shutdown.reason
-            if not registration.is_lingering:
+            if self._shutdown.has_command_crashed:
+                instance = at_host(self._plan.instance, self._host)
+                log.warning("%s/%s: %s: withdrawing", instance.service, instance.id, reason)
+            elif not registration.is_lingering:
                 log.info("%s: withdrawing", reason)
 
     @contextlib.asynccontextmanager

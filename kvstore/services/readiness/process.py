@@ -19,6 +19,14 @@ from typing import Any
 
 from kvstore.shared.system.process_group import ProcessGroup
 
+_SIGNAL_NAMES = {member.value: member.name for member in signal.Signals}
+
+
+def describe_status(status: int) -> str:
+    """Returns a text such as "status 139 (SIGSEGV)". Shells and container engines report signal N as 128 + N."""
+    name = _SIGNAL_NAMES.get(status - 128)
+    return f"status {status} ({name})" if name else f"status {status}"
+
 
 class CommandNotStarted(Exception):
     """A command could not be started. As in a shell, `exit_status` is 127 if the program does not exist and 126 if it
@@ -54,8 +62,7 @@ class Child:
     def killed_by(self) -> str | None:
         """The name of the signal that has killed the command, if any."""
         number = -(self._popen.returncode or 0)
-        names = {member.value: member.name for member in signal.Signals}
-        return names.get(number, f"signal {number}") if number > 0 else None
+        return _SIGNAL_NAMES.get(number, f"signal {number}") if number > 0 else None
 
     def reaped(self, wait_status: int) -> None:
         code = os.waitstatus_to_exitcode(wait_status)

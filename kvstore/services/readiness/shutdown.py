@@ -12,13 +12,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from signal import Signals
 
-from kvstore.services.readiness.process import Child
+from kvstore.services.readiness.process import Child, describe_status
 
 HANDLED = (
     *(signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH),
     *(signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2),
 )
 BACKGROUND_S = 5.0  # a command that exits successfully within this time has probably daemonized
+CLEAN_STATUSES = (0, 128 + signal.SIGINT, 128 + signal.SIGTERM)
+"""The exit statuses that are no crash. A terminal or a service manager can signal the command directly."""
 
 
 def means_stop(
@@ -51,6 +53,7 @@ class Shutdown:
         # A second stop signal for which there is no single command. It ends the drain time of all commands.
         self.hurry = hurry or asyncio.get_running_loop().create_future()
         self.has_command_finished = False  # whether the command exited with status 0 before any other reason
+        self.has_command_crashed = False  # whether it failed before any other reason
         self._child: Child | None = None
 
     def watch(self, child: Child) -> None:
@@ -61,12 +64,13 @@ class Shutdown:
 
         def exited(done: asyncio.Future[int]) -> None:
             self.has_command_finished = done.result() == 0 and not self.reason.done()
+            self.has_command_crashed = done.result() not in CLEAN_STATUSES and not self.reason.done()
             may_be_daemon = done.result() == 0 and loop.time() - started_at < BACKGROUND_S
             hint = " (if it runs on in the background, start it in the foreground)" if may_be_daemon else ""
             how = (
                 f"was killed by {child.killed_by}"
                 if child.killed_by
-                else f"exited with status {done.result()}"
+                else f"exited with {describe_status(done.result())}"
             )
             self.end(f"the command {how}{hint}")
 
@@ -75,7 +79,7 @@ class Shutdown:
     def reset(self) -> None:
         """Clears the reason, because the command has survived the stop signal or is started again."""
         self.reason = asyncio.get_running_loop().create_future()
-        self.signal, self.has_command_finished = None, False
+        self.signal, self.has_command_finished, self.has_command_crashed = None, False, False
 
     @contextmanager
     def signals(self) -> Iterator[None]:

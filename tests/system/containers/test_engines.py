@@ -143,3 +143,22 @@ def test_no_get_fails_while_a_container_with_a_default_healthcheck_is_redeployed
         )
     assert sent["GET"] > 0 and sent["POST"] > lost["POST"]
     assert lost["GET"] == 0, f"{failed[:20]}\n{server.log()}"
+
+
+def test_the_log_says_why_a_container_has_exited(server):
+    def wait_line(text):
+        wait_for(lambda: text in server.log(), server.log)
+
+    server.start_container("stopped", ROUTE)
+    wait_answer(server)
+    server.engine("stop", "stopped")
+    wait_line(f"exited with status 0 (site {SHOP})")
+    assert "warning: container stopped" not in server.log()
+    (server.flags / "crash").write_text("sleep 1; exit 139")
+    server.start_container("crashed", ROUTE, "--rm", "--volume", f"{server.flags}/crash:/start:ro")
+    wait_line("container crashed exited with status 139 (SIGSEGV)")
+    if server.kind.program == "docker":  # Podman 4.3 does not report the kill with cgroup v1.
+        (server.flags / "hog").write_text("sleep 1; exec tail /dev/zero")
+        limits = ["--memory=20m", "--memory-swap=20m"]
+        server.start_container("hog", ROUTE, "--rm", *limits, "--volume", f"{server.flags}/hog:/start:ro")
+        wait_line("warning: container hog exited with status 137 (SIGKILL) after it ran out of memory")

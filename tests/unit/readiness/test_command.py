@@ -122,3 +122,21 @@ async def test_a_command_that_exits_successfully_gets_a_hint_about_daemonizing(s
     shutdown.watch(SimpleNamespace(exited=exited, killed_by=None))
     exited.set_result(status)
     assert ("start it in the foreground" in await shutdown.reason) == is_hinted
+
+
+@pytest.mark.parametrize(
+    ("script", "status", "text", "is_warning"),
+    [
+        ("exit 3", 3, "exited with status 3", True),
+        ("kill -KILL $$", 137, "was killed by SIGKILL", True),
+        ("exit 159", 159, f"exited with status 159 ({signal.Signals(31).name})", True),
+        ("kill -TERM $$", 143, "was killed by SIGTERM", False),
+        ("trap 'exit 1' TERM; kill $PPID; sleep 60 & wait", 1, "", False),
+    ],
+)
+def test_only_a_crash_of_the_command_is_a_warning(script, status, text, is_warning):
+    command = [*ANNOUNCE, "--id=one", "--check=none", "--", "sh", "-c", script]
+    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60)
+    [line] = [line.partition(" ")[2] for line in result.stderr.splitlines() if line.endswith(": withdrawing")]
+    reason = f"the command {text}" if text else "SIGTERM received"
+    assert (result.returncode, line) == (status, "warning: web/one: " * is_warning + f"{reason}: withdrawing")

@@ -13,6 +13,7 @@ Labels, addresses and checks are derived again only for a container that has cha
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -71,6 +72,10 @@ class Containers:
     last_version: int = 0
     # The ready instances that an earlier announcer has left in the store at their present addresses.
     left_ready: list[Instance] = field(default_factory=list)
+    # The records of the exits that have not been logged yet, oldest first.
+    exits: deque[Record] = field(default_factory=lambda: deque(maxlen=OUTAGES_MAX))
+    # The containers that an inspection has found removed before their exit event. Their signals explain that event.
+    _overtaken: dict[str, Record] = field(default_factory=dict)
     _has_changed: bool = False  # since the last advance()
     _stops: dict[str, float] = field(default_factory=dict)  # when each route has last lost a container
     _drafted_for: Site | None = None  # a copy of the site for which the records' drafts are valid
@@ -137,7 +142,7 @@ class Containers:
     def apply(self, container_id: str, event: events.Change) -> None:
         """Applies an event to a container's record, if there is one."""
         if record := self.records.get(container_id):
-            self.records[container_id] = record.apply(event, self.now)
+            self.records[container_id] = self._after(record, event)
 
     def doubt(self, record: Record, has_interface: Callable[[str], bool], error: str = "") -> None:
         """Records that a container may change unnoticed. Withdraws the container if it has lost an interface."""
@@ -159,13 +164,18 @@ class Containers:
             affected += [key for key, one in self.records.items() if one.container.network_of == container_id]
         for key in affected:
             self._touch(key, Fact.READDRESSED)
+        if action == "die" and container_id in self._overtaken:
+            self.records.setdefault(container_id, self._overtaken.pop(container_id))
         record = self.records.get(container_id)
         if record and (event.precedes_result or action.startswith("exec_")):
             record = self.records[container_id] = record.apply(events.Probed(event.precedes_result), self.now)
             self._has_changed |= not record.run.listening and record.awaits_probe(self.now)
         if action == "destroy":
+            self._overtaken.pop(container_id, None)
             self._touch(container_id)  # A pending description must not revive a record that is kept.
             self._remove(container_id)
+        elif action == "oom":  # The container may keep running, so this needs no inspection.
+            self.apply(container_id, event)
         elif action in RECORDED_EVENTS and (record or is_labeled(event.attributes)):
             previous, record = record and record.container, self._touch(container_id, event)
             if previous and previous.phase is Phase.RUNNING and not record.is_running:
@@ -194,6 +204,8 @@ class Containers:
         if version != self.version(container_id):
             return False
         if document is None:
+            if (known := self.records.get(container_id)) and known.run.exit_code is None:
+                self._overtaken[container_id] = known
             self._remove(container_id)
             return True
         record = self.records.get(container_id) or self._touch(container_id)
@@ -215,6 +227,7 @@ class Containers:
     def apply_list(self, has_exited: Mapping[str, bool], version: int) -> list[str]:
         """Applies the engine's list, which tells by ID whether each container has exited, and was requested when
         `last_version` was `version`. Returns the IDs of the containers to inspect, the exited ones last."""
+        self._overtaken.clear()  # Their events have been lost.
         unchanged = set()
         for key, record in list(self.records.items()):
             self.apply(key, Fact.STREAM_INTERRUPTED)
@@ -363,8 +376,18 @@ class Containers:
         self.last_version += 1
         record = self.records.get(container_id) or Record(sketch(container_id, {}), self.hold_s)
         record = record.apply(events.Noted(version=self.last_version), self.now)
-        record = self.records[container_id] = record.apply(event, self.now) if event else record
+        record = self.records[container_id] = self._after(record, event) if event else record
         return record
+
+    def _after(self, record: Record, event: events.Change) -> Record:
+        """Returns a record after an event, and queues a server's exit once no more can be learned about it."""
+        new = record.apply(event, self.now)
+        if record.run.is_exit_pending and not new.run.is_exit_pending:
+            ended = record if new.run.exit_code is None else new  # A start discards the previous run.
+            if ended.container.services and not ended.container.exclusion:
+                self.exits.append(ended)
+                self._has_changed = True
+        return new
 
     def _remove(self, container_id: str) -> None:
         """Forgets a container, unless it is a site's server that --rm has removed after a crash."""
@@ -372,7 +395,7 @@ class Containers:
         if record is None or not (record.container.labels or record.error):
             return
         self._has_changed = True
-        container, record = record.container, record.apply(Fact.REMOVED, self.now)
+        container, record = record.container, self._after(record, Fact.REMOVED)
         # Without a description, only a unit's container is known not to be a one-off command.
         vanishes = container.vanishes if record.is_described else "PODMAN_SYSTEMD_UNIT" in container.labels
         is_server = not (container.exclusion or container.doubtful_services)

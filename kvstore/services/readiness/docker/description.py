@@ -71,6 +71,7 @@ class Container:
     phase: Phase
     health: Health
     exit_code: int
+    is_oom_killed: bool  # whether any of its processes was killed for lack of memory
     start_error: str  # why the engine could not start the container, or ""
     restart_count: int  # how often the restart policy has restarted the container
     always_restarts: bool  # whether the restart policy applies to every exit
@@ -158,6 +159,7 @@ def read_container(
             phase=_phase(state),
             health=read_health(document, habits),
             exit_code=int(state.get("ExitCode") or 0),
+            is_oom_killed=bool(state.get("OOMKilled")),
             start_error=str(state.get("Error") or ""),
             restart_count=int(document.get("RestartCount") or 0),
             always_restarts=restart_policy in ("always", "unless-stopped"),

@@ -9,11 +9,13 @@ from kvstore.services.readiness.docker.habits import STOP_STATUSES, Habits
 from kvstore.services.readiness.docker.healthcheck import Verdict
 from kvstore.services.readiness.docker.labels import Labels
 from kvstore.services.readiness.docker.record import Fact, Record
+from kvstore.services.readiness.process import describe_status
 from kvstore.shared.instance import State
 
 PROMPT_HEALTHCHECK_S = 5.0
 """A site waits for a HEALTHCHECK with at most this interval, because the proxy can hold requests for that long."""
 FAILED_START_S = 10.0  # A container that exits this soon was hardly stopped on purpose.
+KILLED_STATUS = 137  # follows any SIGKILL, of which the kernel's out-of-memory killer is only one source
 GONE = None
 
 
@@ -29,10 +31,10 @@ class Cause(Enum):
     ENDED = GONE, ""  # as it was meant to
     PAUSED = GONE, "it is paused: run `{program} unpause {name}`"
     STOPPING = GONE, "it has received a stop signal; unless it is stopping, run `{program} restart {name}`"
-    RESTARTING = GONE, "it exited with status {exit_code}, and {engine} is restarting it: see {logs}"
+    RESTARTING = GONE, "it {exited}, and {engine} is restarting it: see {logs}"
     CANNOT_START = GONE, "{engine} cannot start it ({start_error}): start or remove it"
-    CRASHED = GONE, "it exited with status {exit_code}: see {logs}, then start or remove it"
-    VANISHED = GONE, "it exited with status {exit_code}, and --rm removed it: run it again if it is needed"
+    CRASHED = GONE, "it {exited}: see {logs}, then start or remove it"
+    VANISHED = GONE, "it {exited}, and --rm removed it: run it again if it is needed"
 
     def __init__(self, state: State | None, reason: str) -> None:
         self.state, self.reason = state, reason
@@ -76,6 +78,26 @@ def severity(record: Record, cause: Cause, habits: Habits) -> str:
         return "problem" if record.container.always_restarts else "absence"
     is_unobserved = cause is Cause.CRASHED and record.run.was_stopped is None
     return "absence" if is_unobserved or cause in (Cause.STOPPING, Cause.VANISHED) else "problem"
+
+
+def describe_exit(record: Record, status: int) -> str:
+    """Returns how a container has exited, as a phrase without a subject."""
+    text = f"exited with {describe_status(status)}"
+    if not record.run.has_oom_kill:
+        return text
+    return f"{text} after {'it' if status == KILLED_STATUS else 'one of its processes'} ran out of memory"
+
+
+def report_exit(record: Record, habits: Habits) -> tuple[str, bool]:
+    """Returns the log line for an exit that an event has reported, and whether the exit is known to be a crash."""
+    run, status = record.run, record.run.exit_code or 0
+    if not habits.reports_stops:  # An application may exit with any status after `podman stop`.
+        is_crash = run.has_oom_kill and status == KILLED_STATUS
+    elif run.was_stopped:
+        return f"container {record.subject} was stopped, and exited with {describe_status(status)}", False
+    else:
+        is_crash = status != 0
+    return f"container {record.subject} {describe_exit(record, status)}", is_crash
 
 
 def _judge_exit(record: Record) -> Cause:

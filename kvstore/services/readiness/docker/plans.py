@@ -14,7 +14,7 @@ from kvstore.services.readiness.checks.probe import Failure, InvalidCheck
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers, subject_of
 from kvstore.services.readiness.docker.description import Container
-from kvstore.services.readiness.docker.judgment import judge, severity
+from kvstore.services.readiness.docker.judgment import describe_exit, judge, report_exit, severity
 from kvstore.services.readiness.docker.labels import PREFIX, Labels, opt_out
 from kvstore.services.readiness.docker.lineage import Listing
 from kvstore.services.readiness.docker.record import Record
@@ -114,7 +114,11 @@ class ContainerPlans:
         return {"containers": entries, "ready": ready, "program": site.habits.program}
 
     def _log_news(self) -> None:
-        """Logs the problems and warnings that are new, each with its container and sites."""
+        """Logs the exits, problems and warnings that are new, each with its container and sites."""
+        while self._containers.exits:
+            record = self._containers.exits.popleft()
+            line, is_crash = report_exit(record, self._containers.site.habits)
+            (log.warning if is_crash else log.info)("%s", _with_sites(line, record.container.sites))
         lines = []
         for record in self._containers.records.values():
             if not (record.is_running or record.error):
@@ -135,7 +139,8 @@ class ContainerPlans:
         container, program = record.container, self._containers.site.habits.program
         cause = judge(record, self._containers.now)
         logs = f"`{program} logs {container.name}`"
-        reason = cause.reason.format(program=program, engine=program.title(), logs=logs, **vars(container))
+        fields = vars(container) | {"exited": describe_exit(record, container.exit_code)}
+        reason = cause.reason.format(program=program, engine=program.title(), logs=logs, **fields)
         reason = "; ".join([*self._containers.port_conflicts(container, container.services), reason])
         if (kind := severity(record, cause, self._containers.site.habits)) == "warning":
             return _entry(container.name, container.sites, "", [reason]) | {"is_gone": True}

@@ -10,6 +10,7 @@
 | Listening  | a first connection is accepted    | unchanged            | makes the failures so far *early*            |
 
 A container remains STOPPING until it exits or starts again, even if an inspection describes it as running.
+An exit is *pending* from its event until the next inspection, start or removal, and is then logged.
 
 A RUNNING container is served if it is healthy. If its HEALTHCHECK has no result, or has only failed early, judge() lets
 an explicit check decide immediately. A site's default check decides after `probe_deadline`, or immediately if that is
@@ -91,7 +92,8 @@ class Noted(NamedTuple):
     veths: Mapping[str, str] | None = None
 
 
-Change = Event | Container | Unparsable | Doubted | Listed | Probed | Listening | Fact | Noted
+Inspection = Container | Unparsable | Doubted  # the possible outcomes
+Change = Event | Inspection | Listed | Probed | Listening | Fact | Noted
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +106,9 @@ class Run:
     gap_since: float | None = None  # from the last Listening, even if a description has reset that
     poll_until: float = 0.0  # the Unix time until which a probe's result is expected
     probed_at: float | None = None  # the Unix time of the last sign of a probe before `listening`
+    exit_code: int | None = None  # from the event, because a description may already show the next run
+    is_exit_pending: bool = False  # whether the exit awaits an inspection, which may add its cause
+    has_oom_kill: bool = False  # whether any process, not necessarily the main one, ran out of memory
     duration_s: float = 0.0  # set at the exit, if the start is known
     veths: Mapping[str, str] = field(default_factory=dict)  # the interfaces found so far, by endpoint ID
 
@@ -152,6 +157,8 @@ class Record:
         """Returns the record after an event at a Unix time. An unchanged `container` keeps its identity."""
         new = self._after(event, now)
         container = new.container
+        if new.run.is_exit_pending and (isinstance(event, Inspection) or event is Fact.REMOVED):
+            new = replace(new, run=replace(new.run, is_exit_pending=False))
         if new.is_running and new.run.is_signaled(container):  # A stop signal counts until the next start.
             container = replace(container, phase=Phase.STOPPING)
         container = self.container if container == self.container else container
@@ -166,6 +173,8 @@ class Record:
                 if self.is_described and event.started_at != container.started_at:
                     # The observed signals belong to the new run, unless its start event was lost.
                     run = Run() if Fact.STREAM_INTERRUPTED in self.facts else replace(run, listening=None)
+                if event.is_oom_killed:  # Podman has no `oom` event.
+                    run = replace(run, has_oom_kill=True)
                 facts, knowledge = self.facts & ~Fact.STALE, Knowledge.CONFIRMED
                 return replace(self, container=event, knowledge=knowledge, facts=facts, run=run, error="")
             case Unparsable():
@@ -207,6 +216,8 @@ class Record:
             run = Run(poll_until=run.poll_until)  # A probe can be reported before the start.
         elif event.action == "kill" and event.attributes.get("signal"):
             run = replace(run, signals=run.signals | {str(event.attributes["signal"])})
+        elif event.action == "oom":
+            run = replace(run, has_oom_kill=True)
         elif event.action == "stop":
             run = replace(run, was_stopped=True)
         elif event.action == "die":
@@ -217,6 +228,7 @@ class Record:
             run = replace(run, signals=frozenset())
             if event.exit_code is not None:
                 container = replace(container, exit_code=event.exit_code)
+                run = replace(run, exit_code=event.exit_code, is_exit_pending=True)
         phase = PHASE_AFTER.get(event.action, container.phase)
         health = HEALTH_AFTER.get(event.action, container.health)
         return replace(self, container=replace(container, phase=phase, health=health), run=run)
