@@ -405,7 +405,11 @@ class Containers:
 
     def _forget_crashes(self) -> None:
         """Forgets each removed container whose name or routes a running container or a later crash has taken over."""
-        removed = [each.container for each in reversed(self.records.values()) if Fact.REMOVED in each.facts]
+        # Testing a flag is slow, and this runs for every description.
+        marked = [each for each in reversed(self.records.values()) if each.facts is not Fact.NONE]
+        removed = [each.container for each in marked if Fact.REMOVED in each.facts]
+        if not removed:
+            return
         taken = {key for each in self.running() for key in (each.container.name, *each.container.routes)}
         for count, container in enumerate(removed):
             if count >= OUTAGES_MAX or container.name in taken or taken.issuperset(container.routes):
