@@ -145,6 +145,7 @@ def test_the_container_is_replaced_without_a_failed_request(hosts):
     hosts.check_output(f"{script}until [ -s responses ]; do sleep 0.1; done\n{REPLACE}sleep 0.5")
     responses = set((hosts.first.folder / "responses").read_text().splitlines())
     assert len(responses) == 2 and all(each.startswith("served by") for each in responses), responses
+    assert "shop" not in hosts.check_output("docker ps -a --format {{.Names}}").split()
 
 
 def test_the_host_grows_to_three_with_its_sites_and_certificates(hosts):
