@@ -41,24 +41,38 @@ def _threads(hosts, count):
 
 
 class _Connection(http.client.HTTPConnection):
-    def __init__(self, hosts, site):
+    def __init__(self, hosts, site, address="127.0.0.1"):
         super().__init__(site)
+        self._address = address
         self._tls = ssl.create_default_context(cafile=hosts.pebble.root)
         self.connected_at = 0.0
 
     def connect(self):
         self.connected_at = time.monotonic()
-        with socket.create_connection(("127.0.0.1", 443), TIMEOUT_S) as plain:
+        with socket.create_connection((self._address, 443), TIMEOUT_S) as plain:
             self.sock = self._tls.wrap_socket(plain, server_hostname=self.host)
 
 
-@contextlib.contextmanager
 def visiting(hosts, *sites):
     """Yields a growing list of visits. Each site gets GETs and POSTs, on both new and persistent connections."""
+    return _visiting(hosts, list(itertools.product(sites, ("GET", "POST"), (False, True))))
+
+
+def posting(hosts, site, host, duration_s):
+    """Yields a growing list of POSTs through the proxy of `host`, on both new and persistent connections. The visitors
+    start at intervals, so that requests that take `duration_s` are always at different stages."""
+    count = 8
+    kinds = [(site, "POST", bool(n % 2), host.address, duration_s * n / count) for n in range(count)]
+    return _visiting(hosts, kinds)
+
+
+@contextlib.contextmanager
+def _visiting(hosts, kinds):
     visits, stop = [], threading.Event()
 
-    def visit(site, method, is_persistent):
-        with contextlib.closing(_Connection(hosts, site)) as connection:
+    def visit(site, method, is_persistent, address="127.0.0.1", delay_s=0.0):
+        stop.wait(delay_s)
+        with contextlib.closing(_Connection(hosts, site, address)) as connection:
             while not stop.wait(PAUSE_S):
                 started_at = time.monotonic()
                 try:
@@ -73,7 +87,6 @@ def visiting(hosts, *sites):
                 if not (is_persistent and status):
                     connection.close()
 
-    kinds = list(itertools.product(sites, ("GET", "POST"), (False, True)))
     with _threads(hosts, len(kinds)) as threads:
         visitors = [threads.submit(visit, *kind) for kind in kinds]
         try:
