@@ -158,7 +158,7 @@ class Switch:
         try:
             found = [decode(key, values[key]) for key in find_instances(self._new, values, undo=False)]
         except UnknownInstance:
-            return {}, _unknown(self._new, values)
+            return {}, f"{_unknown(self._new, values)}; if {self._new} has exited, see `kvctl status`"
         successors: dict[bytes, object] = {}
         for old in self._leaving:
             if (new := next((one for one in found if one.service == old.service), None)) is None:
