@@ -14,6 +14,7 @@ minutes before the socket becomes writable again. The kernel is asked only after
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import fcntl
 import math
@@ -48,6 +49,7 @@ class Connection(asyncio.BufferedProtocol):
     def __init__(self) -> None:
         self.buffer = bytearray()
         self.received_bytes = 0
+        self.carrier: Connection | None = None  # the HTTP/2 connection, if this is one of its streams
         self.sent_bytes = 0  # passed to the transport
         self.message_bytes = 0  # memory of the current HTTP message's head and body, outside `buffer`
         self.is_ended = False  # whether nothing more will be added to the buffer
@@ -275,6 +277,16 @@ class Connection(asyncio.BufferedProtocol):
         self.end(ConnectionAbortedError("the connection is closed"))
         if not self._is_lost:
             self.transport.abort()
+
+    def probe_peer(self) -> None:
+        """Turns on TCP keepalive, which closes the connection about a minute after its peer has vanished."""
+        transport = (self.carrier or self).transport
+        if not transport.is_closing() and (sock := transport.get_extra_info("socket")) is not None:
+            with contextlib.suppress(OSError):
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                for name, value in (("TCP_KEEPIDLE", 15), ("TCP_KEEPINTVL", 15), ("TCP_KEEPCNT", 4)):
+                    if hasattr(socket, name):  # macOS lacks the first.
+                        sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
     def streams(self) -> list[Connection]:
         """Returns the open streams of a client's HTTP/2 connection."""

@@ -179,7 +179,8 @@ class Exchange:
         except UpstreamFailed:
             # An exiting process, or its port forwarder, may accept a connection after it has closed the pooled one. It
             # exits only once, so only one of the two attempts can have reached it.
-            if self.delivery_count == delivered_before + 2 and not await upstream.accepts_connections():
+            has_broken_twice = self.delivery_count == delivered_before + 2
+            if has_broken_twice and not await upstream.accepts_connections(may_be_forwarded=True):
                 self.delivery_count -= 1
             raise
         if is_vacant:
@@ -342,6 +343,8 @@ class Exchange:
                 break
             except (OSError, InvalidMessage, RequestFailed) as error:
                 if isinstance(error, TimeoutError) and self._may_pause(upstream, response):
+                    client.probe_peer()  # No data would reveal that either side has vanished.
+                    response.connection.probe_peer()
                     continue
                 log.warning("%s failed in the middle of a response: %s", self.instance_id, _error_text(error))
                 self.status = response.status

@@ -88,8 +88,6 @@ class Listener:
         )
         for sock in (*sockets, *plain_sockets):
             self.proxy.options.own_ports.add(sock)
-            # Connections inherit the option. Without it, a quiet stream would outlive a vanished client forever.
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if defer:
             for sock in sockets:
                 sock.listen(BACKLOG)

@@ -125,14 +125,15 @@ class Upstream(Candidate):
         guard = self.instance.guard
         return guard is not None and not guard.interface
 
-    async def accepts_connections(self) -> bool:
-        """Returns whether the application still listens, and records a vacant forwarder."""
+    async def accepts_connections(self, may_be_forwarded: bool = False) -> bool:
+        """Returns whether the application still listens, and records a vacant forwarder. With `may_be_forwarded`, any
+        address is tested like a published port, because only a container's record shows that it is one."""
         instance = self.instance
         try:
             connection = await self.connect()
         except OSError:
             return False
-        if self.may_be_forwarded() and await self.is_refused_late(connection):
+        if (may_be_forwarded or self.may_be_forwarded()) and await self.is_refused_late(connection):
             if not connection.has_response():
                 self._vacant_instance, self._vacant_until = instance, time.monotonic() + VACANT_S
             return False

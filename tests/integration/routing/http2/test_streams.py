@@ -163,3 +163,11 @@ async def test_an_upload_may_wait_while_the_client_sends_another(start, headers)
         client.codec.send_data(reply.id, b"hello", end_stream=True)
         client.flush()
         assert (await reply.closed()).status == 200
+
+
+async def test_a_quiet_event_stream_outlasts_the_timeout(start):
+    site = await start(timeouts=Timeouts(read_s=0.2))
+    reply = (await site.connect()).request("/events")
+    await until(lambda: reply.body)
+    await asyncio.sleep(0.6)
+    assert reply.error_code is None

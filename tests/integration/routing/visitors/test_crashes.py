@@ -1,6 +1,7 @@
 """A request reaches applications at most twice, and an event stream outlasts the timeout."""
 
 import asyncio
+import socket
 
 import aiohttp
 import pytest
@@ -89,6 +90,15 @@ async def test_vacant_forwarders_do_not_use_up_the_deliveries():
         assert await request == 200
 
 
+async def test_a_stop_behind_an_unknown_forwarder_counts_as_one_delivery():
+    forwarded = Application([], lingering=1000)
+    async with local_proxy(await forwarded.start(), name_responder("b")) as local:
+        assert {await status_of(local, "/") for _ in range(2)} == {200, 204}
+        assert [await status_of(local, "/fatal") for _ in range(2)] == [200, 200]
+        assert len(forwarded.deliveries) == 1
+    forwarded.server.close()
+
+
 class QuietStream:
     """Sends one event, and another when `resumed` is set."""
 
@@ -108,7 +118,11 @@ async def test_an_event_stream_outlasts_the_timeout():
     stream = QuietStream()
     async with local_proxy(stream.respond, timeouts=TIMEOUTS) as local, local.client.get("/") as response:
         await asyncio.sleep(3 * TIMEOUTS.read_s)
-        assert sum(connection.memory_bytes() for connection in local.proxy.connections) > 0
+        (connection,) = local.proxy.connections
+        assert connection.memory_bytes() > 0
+        assert connection.transport.get_extra_info("socket").getsockopt(
+            socket.SOL_SOCKET, socket.SO_KEEPALIVE
+        )
         stream.resumed.set()
         assert await response.read() == b"data: 1\ndata: 2\n"
 

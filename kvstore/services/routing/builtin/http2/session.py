@@ -164,7 +164,7 @@ class Http2Session(Receiver):
             self._connection.has_responded = True  # From now on, the streams show what the client waits for.
         stream = self.streams[stream_id] = Stream(stream_id, self._codec, self._budget, self._on_output)
         stream.head_bytes, stream.message_bytes = head_bytes, COPIES_OF_HEAD * head_bytes
-        stream.is_ended = is_last
+        stream.is_ended, stream.carrier = is_last, self._connection
         self._head_bytes += head_bytes
         stream.fields = fields
         stream.task = self._loop.create_task(self._serve(stream, not is_last))
