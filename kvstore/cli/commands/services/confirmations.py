@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import functools
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 import click
 
-from kvstore.client import Client, ClientError, Unimplemented
+from kvstore.client import Client, ClientError, PermissionDenied, Unimplemented
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 from kvstore.client.rpc.methods import MEMBER_LIST, ROUTERS
 from kvstore.pb.readiness_pb2 import Router, RoutersRequest, RoutersResponse
@@ -25,12 +25,22 @@ class Confirmations:
     def __init__(self, client: Client, keys: Collection[bytes]) -> None:
         self.obstacles: list[str] = []  # why no confirmation is possible, however long it is awaited
         self.proxies: set[str] = set()  # the names of the connected proxies that can confirm
-        self._caller, self._keys = client.caller, keys
+        self._client, self._caller, self._keys = client, client.caller, keys
         self._reports: list[tuple[bytes, Router]] = []
         self._seen_at: dict[str, float] = {}  # when each proxy was last connected
         self._endpoints: Collection[Endpoint] = ()  # one for each member, if all have responded
         self._is_first_poll = True
+        self._has_foreign_keys = False
         self._warn = functools.cache(lambda text: click.echo(f"Warning: {text}", err=True))
+
+    async def check_leases(self, lease_ids: Iterable[int]) -> None:
+        """Looks for the keys of `kvctl announce --traefik`, whose reader is no router and ignores drains."""
+        for lease_id in filter(None, lease_ids):
+            try:
+                keys = (await self._client.lease_time_to_live(lease_id, keys=True)).keys
+                self._has_foreign_keys |= any(not key.startswith(b"/kvstore/") for key in keys)
+            except PermissionDenied:  # The user may read the instance's key, so the lease has another.
+                self._has_foreign_keys = True
 
     async def poll(self) -> None:
         """Collects the latest reports, and warns once about each host and member that cannot take part."""
@@ -40,13 +50,16 @@ class Confirmations:
         urls = [url for member in members.values() for url in member.clientURLs]
         advertised = parse_endpoints(urls) if len(members) > 1 else []
         endpoints = self._endpoints or [*advertised, *self._caller.choice.endpoints]
-        self.obstacles, self._reports = [], []
+        self._reports = []
+        self.obstacles = ["the instance has keys for another proxy, such as Traefik"] * self._has_foreign_keys
         results = zip(endpoints, await asyncio.gather(*map(self._ask, endpoints)))
         by_id = {found[0].header.member_id: (endpoint, found) for endpoint, found in results if found}
         responding = [by_id[member_id] for member_id in members if member_id in by_id]
         missing = [member.name for member in members.values() if member.ID not in by_id]
         self._endpoints = () if missing else [endpoint for endpoint, _ in responding]
         self._is_first_poll = False
+        if by_id and not responding:
+            self.obstacles.append("--endpoints names a gRPC proxy instead of a member")
         for name in () if self.obstacles else missing:
             self._warn(f"the member {name} does not respond, so the proxies that use it cannot confirm")
         for _, responses in responding:

@@ -83,14 +83,17 @@ class Switch:
             raise CommandFailed(_unknown(self._old, values)) from None
         self._leaving = [decode(key, values[key]) for key in self._aliases]
         confirmations = Confirmations(client, list(self._aliases))
+        await confirmations.check_leases(kv.lease for kv in kvs if kv.key in self._aliases)
         successors = await self._drain_when_stable(client, confirmations)
         return await self._await_requests(client, confirmations, successors)
 
     async def undo(self, client: aio.Client) -> None:
+        is_undone = False
         for key, value in self.own_drains.items():  # A later run or an operator may have replaced the drain.
-            exists = bool((await client.get(key)).kvs)  # It does not if the user may only read.
-            if exists and (await client.txn([Compare.value(key) == value], [Op.delete(key)])).succeeded:
-                self._show(f"{self._old} gets new requests again")
+            if (await client.get(key)).kvs:  # There is none if the user may only read.
+                is_undone |= (await client.txn([Compare.value(key) == value], [Op.delete(key)])).succeeded
+        if is_undone:  # The terminal may be gone, so this comes last.
+            self._show(f"{self._old} gets new requests again")
 
     async def _drain_when_stable(
         self, client: aio.Client, confirmations: Confirmations
@@ -140,7 +143,9 @@ class Switch:
                 raise CommandFailed(f"{self._old} has restarted, or its drain was undone")
             drained_at = {key: self._stored[drain_key(key)].create_revision for key in self._aliases}
             if not (reason := _listed(confirmations.pending(drained_at))):
-                return f"{self._old} has no requests, and can be removed; confirmed by {_listed(confirmations.proxies)}"
+                # With SERVICE/, the other services of a container are not switched.
+                removal = " for this service" if "/" in self._old else ", and can be removed"
+                return f"{self._old} has no requests{removal}; confirmed by {_listed(confirmations.proxies)}"
             if not await self._wait(reason, deadline):
                 if self._force:
                     return f"{self._old} is drained, but may still have requests: {reason}"

@@ -60,6 +60,8 @@ async def test_a_proxy_behind_a_grpc_proxy_cannot_confirm():
             assert await site.visit(url) in ("old", "new")
             status, output = await site.switch("old", "new", "--stable=1s")
             assert status == 1 and "is not a current built-in proxy" in output
+            status, output = await site.switch("old", "new", f"--endpoints={relay}")
+            assert status == 1 and "no confirmation is possible" in output
 
 
 async def test_a_user_needs_only_the_keys_of_the_service():

@@ -189,12 +189,24 @@ async def test_an_external_router_is_reported_before_the_drain(site, tmp_path):
     assert await site.drain_of("old")
 
 
+async def test_an_instance_with_keys_for_traefik_cannot_be_confirmed(site):
+    await site.proxy()
+    await site.announce("new")
+    await site.client.put(
+        "traefik/http/services/web/loadbalancer/servers/old/url", "", lease=site.leases["old"]
+    )
+    status, output = await site.switch("old", "new")
+    assert status == 1 and "such as Traefik; --force" in output and await site.drain_of("old") is None
+
+
 async def test_all_services_of_a_container_are_switched(site):
     await site.proxy()
     await site.withdraw("old")
     for container in ("blue", "green"):
         for service in ("web", "admin"):
             await site.announce(f"{container}-{service}", service=service, id=f"{container}1", name=container)
+    status, output = await site.switch("web/blue", "green")
+    assert status == 0 and "can be removed" not in output and await site.drain_of("blue-admin") is None
     assert (await site.switch("blue", "green"))[0] == 0
     assert await site.drain_of("blue-web") and await site.drain_of("blue-admin")
 
