@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from kvstore.client import Client
-from kvstore.services.routing.drain_reports import DrainReporter, RequestCounter
+from kvstore.services.routing.hints import DrainReporter, RequestCounter
 from kvstore.services.routing.route_feed import RouteFeed
 from kvstore.services.routing.service_feed import ServicesFollower, Update
 from kvstore.services.routing.view import DEFAULT_KEEP_S, View

@@ -18,8 +18,7 @@ from kvstore.client.results import Event, KeyValue
 from kvstore.pb.readiness_pb2 import Hint
 from kvstore.services.prefix_follower import PrefixFollower
 from kvstore.services.routing.differences import difference
-from kvstore.services.routing.drain_reports import DrainReporter
-from kvstore.services.routing.hints import receive_hints
+from kvstore.services.routing.hints import DrainReporter, receive_hints
 from kvstore.services.routing.view import View
 from kvstore.shared.instance import ROOT, Instance, drained_key, service_from_key
 from kvstore.shared.instance_table import Item, with_example

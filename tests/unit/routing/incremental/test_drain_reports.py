@@ -3,7 +3,7 @@
 import asyncio
 from collections import Counter
 
-from kvstore.services.routing.drain_reports import RECOUNT_S, DrainReporter
+from kvstore.services.routing.hints import RECOUNT_S, DrainReporter
 
 
 async def test_reports_follow_the_drains():
