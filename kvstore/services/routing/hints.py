@@ -52,8 +52,8 @@ class DrainReporter:
         name, last = f"{socket.gethostname()} (PID {os.getpid()})", None
         while True:
             self.drained.clear()
-            revision, drains = self.apply_drains()
-            report = DrainReport(name=name, revision=revision if self.listed.is_set() else 0)
+            (revision, drains), is_listed = self.apply_drains(), self.listed.is_set()
+            report = DrainReport(name=name, revision=revision if is_listed else 0)
             for service, keys in drains.items():
                 counts = self.count_requests(service)
                 report.request_counts.update({key.decode(): counts[key] for key in keys if counts[key]})
@@ -62,7 +62,7 @@ class DrainReporter:
             if report.request_counts:
                 await asyncio.sleep(RECOUNT_S)
             else:
-                await (self.drained if report.revision else self.listed).wait()
+                await (self.drained if is_listed else self.listed).wait()
 
 
 async def receive_hints(
