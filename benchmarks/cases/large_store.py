@@ -5,7 +5,9 @@ import contextlib
 import random
 import time
 from collections import defaultdict
+from itertools import islice
 
+from benchmarks.cases.cpu import cpu_s
 from benchmarks.cases.memory import memory_of
 from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import RANGE, fill, pipeline
@@ -18,21 +20,25 @@ SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
 TIMEOUT_S = 600.0
 PUTS_PER_TXN = 10
 LARGE_VALUE_BYTES = 10_240
+SAMPLE_S = 0.5
+SETTLE_S, IDLE_LOAD = 3.0, 0.2
+"""Storage counts as idle after this many seconds in which all members together use at most this share of a core."""
 
 
 async def measure(bench):
     keys, large_values = bench.size(1_000_000, 20_000), bench.size(80_000, 10_000)
-    idle, filled = {}, {}
+    idle, filled, peak = {}, {}, {}
     ranges, snapshot_s, restart_s = defaultdict(list), defaultdict(list), defaultdict(list)
     async with bench.with_new_clusters() as fresh:
         for server, leader in fresh.leaders.items():
             idle[server] = resident_mib(fresh.clusters[server])
-            await fill(leader.endpoint, "large/", keys, 128, puts_per_txn=PUTS_PER_TXN)
+            filling = fill(leader.endpoint, "large/", keys, 128, puts_per_txn=PUTS_PER_TXN)
+            peak[server] = await peak_mib(fresh.clusters[server], filling)
             filled[server] = resident_mib(fresh.clusters[server])
             await fill(leader.endpoint, "value/", large_values, LARGE_VALUE_BYTES, puts_per_txn=PUTS_PER_TXN)
             bench.say(f"{server} is filled")
         for server in fresh.alternate():
-            ranges[server].append(await range_rate(fresh.leaders[server].endpoint, keys, bench.size(400, 50)))
+            ranges[server].append(await range_rate(bench, fresh.leaders[server].endpoint, keys))
         for server in fresh.alternate():
             follower = next(
                 member for member in fresh.clusters[server].members if member is not fresh.leaders[server]
@@ -42,6 +48,7 @@ async def measure(bench):
     return [
         Figure(GROUP, "memory of an idle member", "MiB", idle),
         Figure(GROUP, "memory with a million keys", "MiB", filled, at_least=0.7),
+        Figure(GROUP, "peak memory while they are written", "MiB", peak),
         Figure(GROUP, "ranges of 1,000 keys, all different", "/s", dict(ranges)),
         Figure(GROUP, "startup with 1 GB", "s", dict(restart_s), at_least=0.5),
         Figure(GROUP, "saving a snapshot of 1 GB", "s", dict(snapshot_s)),
@@ -53,16 +60,32 @@ def resident_mib(cluster):
     return sorted(memory_of(member.pid).resident for member in cluster.members)
 
 
-async def range_rate(endpoint, keys, calls):
+async def peak_mib(cluster, writing):
+    """Returns each member's highest memory from the start of `writing` until storage is idle."""
+    task, samples, busy_at = asyncio.create_task(writing), [], time.monotonic()
+    while time.monotonic() < busy_at + SETTLE_S:
+        samples.append([memory_of(member.pid).resident for member in cluster.members])
+        before_s = sum(cpu_s(member.pid) for member in cluster.members)
+        await asyncio.sleep(SAMPLE_S)
+        load = (sum(cpu_s(member.pid) for member in cluster.members) - before_s) / SAMPLE_S
+        if load > IDLE_LOAD or not task.done():
+            busy_at = time.monotonic()
+    await task
+    return sorted(map(max, zip(*samples, strict=True)))
+
+
+async def range_rate(bench, endpoint, keys):
     """Returns the requests per second for random ranges of 1,000 keys, which no cache can serve."""
-    starts = random.Random(1).sample(range(keys - 1_000), calls)
-    requests = (
-        RangeRequest(key=b"large/%08d" % start, range_end=b"large/%08d" % (start + 1_000)) for start in starts
-    )
+    starts = iter(random.sample(range(keys - 1_000), keys - 1_000))
     connections = [await RawConnection.connect(endpoint) for _ in range(4)]
-    started = time.perf_counter()
-    await pipeline(connections, RANGE, (request.SerializeToString() for request in requests), 1)
-    elapsed_s = time.perf_counter() - started
+    started, calls, elapsed_s = time.perf_counter(), 0, 0.0
+    while not bench.is_long_enough(elapsed_s):
+        requests = [
+            RangeRequest(key=b"large/%08d" % start, range_end=b"large/%08d" % (start + 1_000))
+            for start in islice(starts, bench.size(400, 50))
+        ]
+        await pipeline(connections, RANGE, (request.SerializeToString() for request in requests), 1)
+        calls, elapsed_s = calls + len(requests), time.perf_counter() - started
     for connection in connections:
         connection.close()
     return calls / elapsed_s

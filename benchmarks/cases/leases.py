@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import time
 from collections import defaultdict
+from statistics import fmean
 
 from benchmarks.harness.bench import leader_of
 from benchmarks.harness.load import LoadFailed
@@ -28,13 +29,18 @@ async def measure(bench):
     count, first = bench.size(30_000, 5_000), first_id()
     first_rates, later_rates = defaultdict(list), defaultdict(list)
     for server in bench.alternate():
-        async with bench.separate_cluster(server) as cluster:
-            leader = await leader_of(cluster)
-            with contextlib.closing(await RawConnection.connect(leader.endpoint)) as connection:
-                await grant_leases([connection], first, count, TTL_S)
-                await asyncio.sleep(AGING_S)
-                for rates in (first_rates, later_rates):
-                    rates[server].append(count / await renew_all(connection, first, count))
+        first_s, later_s = [], []
+        # A lease has only one first renewal, so a longer run needs further clusters.
+        while not bench.is_long_enough(min(sum(first_s), sum(later_s))):
+            async with bench.separate_cluster(server) as cluster:
+                leader = await leader_of(cluster)
+                with contextlib.closing(await RawConnection.connect(leader.endpoint)) as connection:
+                    await grant_leases([connection], first, count, TTL_S)
+                    await asyncio.sleep(AGING_S)
+                    for times_s in (first_s, later_s):
+                        times_s.append(await renew_all(connection, first, count))
+        first_rates[server].append(count / fmean(first_s))
+        later_rates[server].append(count / fmean(later_s))
     name = f"renewals of {count:,} leases on one stream"
     return [
         Figure(ONE_HOST, f"first {name}, after a sixth of their TTL", "/s", dict(first_rates)),

@@ -15,6 +15,9 @@ from tools.launcher.cluster import Cluster, Member
 from tools.launcher.process import Programs
 from tools.launcher.programs import program_path
 
+RATE_RUN_S = 3
+"""The fewest seconds for which a run measures a rate."""
+
 
 @dataclass
 class Bench:
@@ -85,6 +88,10 @@ class Bench:
         """Yields the servers in the order of measurement: A B, B A, A B."""
         for turn in range(turns or self.turns):
             yield from servers if turn % 2 == 0 else reversed(servers)
+
+    def is_long_enough(self, elapsed_s):
+        """Returns whether a timed run of a rate may end. A shorter run mostly measures the host's noise."""
+        return elapsed_s > 0 if self.quick else elapsed_s >= RATE_RUN_S
 
     def size(self, full, quick):
         """Returns `quick` if the run uses small loads, and otherwise `full`."""

@@ -47,9 +47,12 @@ async def measure(bench, group, rows, turns):
         endpoint = f"{scheme_of(bench.clusters[server])}://{bench.leaders[server].endpoint}"
         expected_revision = await _revision(bench.clusters[server])
         for row, request, row_values in zip(rows, bodies, values, strict=True):
-            result = await run_h2load(endpoint + row.method, row.shape, request, log=row.is_latency)
-            row_values[server].append(result.p50_ms if row.is_latency else result.per_s)
-            expected_revision += 0 if row.method == RANGE else row.shape.calls
+            calls, elapsed_s = 0, 0.0
+            while not (calls if row.is_latency else bench.is_long_enough(elapsed_s)):
+                result = await run_h2load(endpoint + row.method, row.shape, request, log=row.is_latency)
+                calls, elapsed_s = calls + row.shape.calls, elapsed_s + row.shape.calls / result.per_s
+            row_values[server].append(result.p50_ms if row.is_latency else calls / elapsed_s)
+            expected_revision += 0 if row.method == RANGE else calls
         # h2load counts a rejected call as a success, because gRPC errors have the HTTP status 200.
         if missing := expected_revision - await _revision(bench.clusters[server]):
             raise LoadFailed(f"{server} did not apply {missing} of the writes")

@@ -5,7 +5,7 @@ Each run starts one product with an empty data directory, and measures four thin
 1. The time from `docker run` of a labeled container to the first response with a valid certificate. This includes
    registering an ACME account.
 2. The time from a replacement container's listen() to its first response, as the mean of several containers.
-   kvstore's containers have the label `kvstore.check=/`. Traefik's have a HEALTHCHECK with an interval of 1 s.
+   Both products are measured with a HEALTHCHECK of 1 s, and kvstore also with the label `kvstore.check=/` instead.
 3. The proportional set size of the product's processes, once the product is idle again.
 4. The CPU usage of those processes with 5 and with 50 idle sites. kvstore checks the containers, and Traefik does not.
 
@@ -55,7 +55,7 @@ IDLE_WINDOW_S = 25.0
 """Seconds for which idle CPU usage is measured. The announcer lists all containers once in that time."""
 LABELS = {KVSTORE: f"kvstore.route={HOST}", TRAEFIK: f"traefik.http.routers.shop.rule=Host(`{HOST}`)"}
 HEALTHCHECK = ["--health-cmd=curl -sf http://127.0.0.1/", "--health-interval=1s", "--health-retries=10"]
-CHECKS = {KVSTORE: ["--label=kvstore.check=/"], TRAEFIK: HEALTHCHECK}
+OWN_CHECK = ["--label=kvstore.check=/"]
 WEB_SERVER = r"""
 import contextlib, socket, sys, time
 time.sleep(float(sys.argv[1]))
@@ -209,13 +209,16 @@ def run_product(name: str, engine: str, pebble: Pebble, folder: Path, containers
         with running_container(engine, flags, 0):
             first_response(pebble, product)
             served_at = time.monotonic()
-        latency_ms = listening_to_response_ms(engine, pebble, product, flags + CHECKS[name], containers)
+        latencies_ms = [
+            listening_to_response_ms(engine, pebble, product, flags + check, containers)
+            for check in ([HEALTHCHECK, OWN_CHECK] if name == KVSTORE else [HEALTHCHECK])
+        ]
         time.sleep(max(1.0, served_at + IDLE_S - time.monotonic()))
         memory = sum(proportional_sizes(product.pid)) / 2**20
         idle = list(idle_cpu_percentages(engine, pebble, product, idle_counts(containers)))
     finally:
         product.stop()
-    return [served_at - started_at, latency_ms, memory, *idle]
+    return [served_at - started_at, latencies_ms[0], latencies_ms[-1], memory, *idle]
 
 
 def main(containers: int, order: list[str]) -> None:
@@ -244,14 +247,13 @@ async def measure(bench: Bench) -> list[Figure]:
     if process.returncode:
         raise ProgramFailed("the comparison with Traefik failed with the error above; it needs root")
     results = json.loads(output)
-    https, latency, memory, *idle = (
+    https, probed, checked, memory, *idle = (
         {name: [run[column] for run in runs] for name, runs in results.items()}
         for column in range(len(results[KVSTORE][0]))
     )
     return [
-        Figure(
-            GROUP, "container listening to first response, with kvstore.check", "ms", latency, at_least=0.02
-        ),
+        Figure(GROUP, "container listening to first response, with a HEALTHCHECK of 1 s", "ms", probed),
+        Figure(GROUP, "the same, if kvstore has kvstore.check instead", "ms", checked, at_least=0.02),
         Figure(GROUP, "docker run to first HTTPS response of a new site", "s", https),
         Figure(GROUP, "idle memory of kvctl up", "MiB", memory),
         *(

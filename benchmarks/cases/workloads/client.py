@@ -12,7 +12,7 @@ from pathlib import Path
 
 from benchmarks.cases.workloads import client_load
 from benchmarks.cases.workloads.usage import single_member
-from benchmarks.harness.bench import Bench
+from benchmarks.harness.bench import RATE_RUN_S, Bench
 from benchmarks.harness.load import LoadFailed
 from benchmarks.reports.figures import KVSTORE, Figure
 from benchmarks.reports.sections import HEADLINE
@@ -55,9 +55,8 @@ async def _rates(bench: Bench, workload: str, peers: Iterable[str]) -> dict[str,
         pythons[name] = f"{environment}/bin/python"
     rates = defaultdict(list)
     for name in bench.alternate(servers=tuple(pythons)):
-        # Each run has a new member, because the leases that aetcd's lock leaves behind would expire in a later run.
         async with single_member(bench, KVSTORE) as member:
-            arguments = name, member.endpoint, workload, str(bench.size(2.0, 0.3))
+            arguments = name, member.endpoint, workload, str(bench.size(RATE_RUN_S, 0.3))
             rates[name].append(float(_run(pythons[name], "-P", client_load.__file__, *arguments).split()[0]))
     return rates
 

@@ -43,10 +43,12 @@ async def measure_puts(bench: Bench) -> list[Figure]:
                     stack.enter_context(contextlib.closing(await RawConnection.connect(member.endpoint)))
                     for _ in range(CLIENTS)
                 ]
-                started = time.perf_counter()
-                await pipeline(connections, PUT, iter(requests), 1)
-                rates[server].append(count / (time.perf_counter() - started))
-            await verify(member.endpoint, count, versions=1)
+                started, versions, elapsed_s = time.perf_counter(), 0, 0.0
+                while not bench.is_long_enough(elapsed_s):
+                    await pipeline(connections, PUT, iter(requests), 1)
+                    versions, elapsed_s = versions + 1, time.perf_counter() - started
+                rates[server].append(versions * count / elapsed_s)
+            await verify(member.endpoint, count, versions=versions)
         bench.say(f"{server}: {rates[server][-1]:,.0f} puts per second")
     return [Figure(MAINTENANCE, "puts of 4 kB, 32 clients, one member", "/s", dict(rates), at_least=2.5)]
 
