@@ -6,6 +6,8 @@ from dataclasses import asdict, dataclass
 from statistics import median
 
 KVSTORE, ETCD = "kvstore", "etcd"
+NEAR_ZERO = 0.05
+"""A peer's value below this, in the unit of its row, has too few digits to divide by."""
 
 
 @dataclass(frozen=True)
@@ -74,9 +76,14 @@ class Figure:
         return ours, theirs if self.peer == ETCD else f"{self.peer}: {theirs}"
 
     def ratio_text(self):
-        if self.ratio is None:
+        """Returns the ratio with its range, or "" if there is no ratio or the peer's value is near zero."""
+        if self.ratio is None or self.of(self.peer) < NEAR_ZERO:
             return ""
-        return f"{_times(self.ratio)} x" + (f" ({'–'.join(map(_times, self.spread))})" if self.spread else "")
+        if self.spread is None:
+            return f"{_times(self.ratio)} x"
+        lowest, highest = self.spread
+        verdict = ", inconclusive" if lowest <= 1 <= highest else ""
+        return f"{_times(self.ratio)} x ({_times(lowest)}–{_times(highest)}{verdict})"
 
     def target_text(self):
         sign = "≥" if self.more_is_better else "≤"

@@ -28,6 +28,15 @@ def test_ratio_of_medians_and_spread_of_the_rounds():
     assert [WITHOUT_ETCD.ratio, WITHOUT_ETCD.spread, WITHOUT_ETCD.reached] == [None] * 3
 
 
+def test_a_ratio_is_omitted_near_zero_and_is_inconclusive_around_one():
+    def text(ours, theirs):
+        return Figure("group", "name", "%", {"kvstore": ours, "etcd": theirs}).ratio_text()
+
+    assert text([1.9, 2.0], [0.001, 0.002]) == ""
+    assert text([9, 13], [10, 10]) == "1.10 x (0.90–1.30, inconclusive)"
+    assert text([11, 13], [10, 10]) == "1.20 x (1.10–1.30)"
+
+
 def test_a_missed_target_is_recognized_in_both_directions():
     assert replace(THROUGHPUT, at_least=3.5).reached is replace(LATENCY, at_least=0.4).reached is False
 
@@ -46,7 +55,7 @@ def test_the_table_shows_both_builds_and_keeps_a_group_together():
     uncompiled = replace(THROUGHPUT, values={"kvstore": [10, 20], "etcd": [10, 10]})
     assert publication.table([THROUGHPUT, other, LATENCY], [uncompiled]).splitlines()[2:] == [
         "| **put** | | | | |",
-        "| rate | 30.00/s | 10.00/s | 3.00 x (2.00–3.00) | 1.50 x (1.00–2.00) |",
+        "| rate | 30.00/s | 10.00/s | 3.00 x (2.00–3.00) | 1.50 x (1.00–2.00, inconclusive) |",
         "| latency | 2.00 ms | 4.00 ms | 0.50 x (0.25–0.75) |  |",
         "| **proxy** | | | | |",
         "| rate | 3,000/s | Caddy: 1,200/s | 2.50 x |  |",
