@@ -1,4 +1,4 @@
-"""Records the counts of verification runs in docs/measurements/verification.json. Their sums are published in
+"""Records the sums of verification runs in docs/measurements/verification.json. They are published in
 docs/explanation/verification.md, and the result for each seeded bug in tests/simulation/mutants/FOUND.md.
 
 `python -m tests.verification.report` rewrites the table, which is needed after a change of the version."""
@@ -17,6 +17,7 @@ RECORD = DOCS / "measurements/verification.json"
 PAGE = DOCS / "explanation/verification.md"
 SEEDED = DOCS.parent / "tests" / "simulation" / "mutants" / "FOUND.md"
 BEGIN, END = "<!-- figures: written by python -m tests.verification --record -->", "<!-- end of figures -->"
+ALL_TIME_COUNTS = ("violations", "mended", "false_alarms")
 YEAR_S = 365.25 * 86_400
 
 
@@ -47,12 +48,32 @@ def record(check, first_seed, count, seconds, counts, *, failed):
         "failed": failed,
         "counts": counts,
     }
-    runs = [*recorded(), run]
+    runs = summed([*recorded(), run])
     RECORD.write_text(json.dumps(runs, indent=1) + "\n")
     publish(runs)
     mutants = [run["counts"] for run in runs if run["check"] == "mutants" and run["counts"]]
     if mutants:
         SEEDED.write_text(_seeded_bugs(mutants[-1]["schedules"]))
+
+
+def summed(runs):
+    """Returns one entry for each check: the sum of its runs with the version that was tested last. The entry has the
+    commit and date of the last run, and the violations of all versions."""
+    entries = []
+    for check in dict.fromkeys(run["check"] for run in runs):
+        check_runs = [run for run in runs if run["check"] == check]
+        last = check_runs[-1]
+        current = [run for run in check_runs if run["version"] == last["version"]]
+        counts, all_time = _total(current), _total(check_runs)
+        count = counts.pop("seeds")
+        kept = {name: all_time[name] for name in ALL_TIME_COUNTS if name in all_time}
+        end = max(run["first_seed"] + run["count"] for run in check_runs)  # so that next_seed() is unchanged
+        entries.append(
+            last
+            | {"first_seed": end - count, "count": count, "counts": {**last["counts"], **counts, **kept}}
+            | {"seconds": sum(run["seconds"] for run in current)}
+        )
+    return entries
 
 
 def publish(runs):
