@@ -35,7 +35,7 @@ def test_every_example_can_be_pasted(name, command):
         assert not re.search(r"\S {3,}[^# ]", line), f"the explanation is not a shell comment: {line}"
         words = shlex.shlex(line, posix=True, punctuation_chars=True)
         words.whitespace_split = True
-        parse(list(itertools.takewhile(lambda word: word not in ("|", "<", ">", "<<", "&"), words)))
+        parse(list(itertools.takewhile(lambda word: word not in ("|", "<", ">", "<<", "&", "&&"), words)))
 
 
 def test_every_flag_has_its_variables():
