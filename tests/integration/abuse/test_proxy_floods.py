@@ -3,9 +3,11 @@
 import asyncio
 import contextlib
 import itertools
+import time
 
 import pytest
 
+from kvstore.services.routing.builtin.clients import MIN_IDLE_S
 from tests.integration.abuse import limited_proxy
 from tests.integration.abuse.limited_proxy import GREEDY, MEMORY_MIB, OTHER
 from tests.support.depth import DEPTH
@@ -91,11 +93,18 @@ async def flood(proxy, name):
 )
 async def test_memory_is_bounded_and_another_client_is_served(proxy, name, connection_count):
     responses, writer = await connect(proxy, OTHER)
-    streams = itertools.count(1, 2)
+    streams, visited_at = itertools.count(1, 2), time.monotonic()
 
     async def visit():
+        nonlocal responses, writer, visited_at
+        previous_at, visited_at = visited_at, time.monotonic()
         writer.write(h2.header_frames(stream := next(streams), GET))
         await asyncio.wait_for(responses.wait([stream]), 20)
+        # The floods can stall this process, and a proxy that is short of memory closes idle connections first.
+        if stream not in responses.statuses and time.monotonic() - previous_at >= MIN_IDLE_S:
+            responses, writer = await connect(proxy, OTHER)
+            writer.write(h2.header_frames(stream, GET))
+            await asyncio.wait_for(responses.wait([stream]), 20)
         assert responses.statuses.get(stream) == 200
 
     await visit()
