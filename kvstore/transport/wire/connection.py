@@ -97,7 +97,7 @@ class Connection:
         self.common_name = ""  # of the client's verified certificate; set by the protocol
         self.remote = ""  # the client's address; set by the protocol
         self.usage = NOBODY  # set by the protocol
-        self.count_retransmissions: Callable[[], int] = int  # set by the protocol
+        self.count_retransmissions: Callable[[], int] = int  # returns 0 until the protocol sets it
         self._limits = limits
         self._open_http = open_http
         self._call_metrics = call_metrics or CallMetrics()

@@ -20,7 +20,7 @@ RECONNECT_S = 5.0
 
 
 class Confirmations:
-    """What the routers of some instances have reported. `keys` are the keys of those instances."""
+    """Collects what the routers report about the instances with the given keys."""
 
     def __init__(self, client: Client, keys: Collection[bytes]) -> None:
         self.obstacles: list[str] = []  # why no confirmation is possible, however long it is awaited

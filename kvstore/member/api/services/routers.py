@@ -21,7 +21,7 @@ REPORT_BYTES_MAX: Final = 4096
 """The largest report that is kept, which names about 50 instances with requests. A larger report confirms nothing."""
 NAME_LENGTH_MAX: Final = 100
 CUT_OFF_RETRANSMISSIONS: Final = 5
-"""The unanswered retransmissions, about a second's worth, after which a router's host counts as cut off."""
+"""The number of unanswered retransmissions after which a router's host counts as cut off. They take about 1 s."""
 
 
 class _Entry(NamedTuple):

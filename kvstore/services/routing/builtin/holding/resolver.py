@@ -133,7 +133,7 @@ class Resolver:
         return Reject(service, 503, f"no ready instance of {service} lists this route")
 
     def _match(self, host: str, path: str, held_since: float, now: float) -> tuple[Route | None, str, float]:
-        """Returns a request's route, its owner or "", and since when the route has been moved, or 0."""
+        """Returns a request's route, its owner or "", and the start of its gap if the route is moved, or else 0."""
         if self._only_service or self.routes is None:
             return None, self._only_service, 0.0
         matched = self.routes.match_route(host, path)
