@@ -97,7 +97,8 @@ class Engine:
     @property
     def is_inspecting(self) -> bool:
         """Whether a container that may be running awaits its inspection."""
-        inspected = (record for key, record in self._containers.records.items() if key in self._inspecting)
+        records = self._containers.records
+        inspected = (records[key] for key in self._inspecting if key in records)
         return any(Fact.LISTED_AS_EXITED not in record.facts for record in inspected)
 
     async def run(self) -> None:
