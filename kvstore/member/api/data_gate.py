@@ -1,4 +1,4 @@
-"""Holds client requests until a new member has the cluster's data.
+"""Holds client requests until a new member has the cluster's data, or a sole voter has replayed its log.
 
 Until then, the member's state is empty or incomplete: a serializable read would report that old keys do not exist, a
 watch would start at revision 1, and authentication would appear to be disabled. The member still accepts connections,
@@ -20,8 +20,14 @@ STATUS = "/etcdserverpb.Maintenance/Status"
 def has_cluster_data(driver: Driver) -> bool:
     """Returns whether the member has ever applied one of its own writes. If so, it has also applied everything that was
     committed before its first start. Such a write always occurs, because every member writes its own record at startup.
-    The result comes from the database, so a restarted member does not need a quorum."""
-    return driver.machine.last_batch(driver.member_id) != (0, 0)  # (incarnation, sequence)
+    The result comes from the database, so a restarted member does not need a quorum.
+
+    A sole voter is its own quorum, so it must have applied a write of its current start. After a crash, its database
+    lacks the last writes until it has elected itself."""
+    incarnation, sequence = driver.machine.last_batch(driver.member_id)
+    if driver.node.conf.voters == (driver.member_id,):
+        return incarnation == driver.incarnation
+    return (incarnation, sequence) != (0, 0)
 
 
 class DataGate:

@@ -11,11 +11,17 @@ RANGE = "/etcdserverpb.KV/Range"
 class NewMember:
     """A member without data, with one waiting Range and one waiting Status. The election timeout is 1 s."""
 
-    def __init__(self, leader_id):
+    def __init__(self, leader_id, voters=(1, 2, 3)):
         self.now, self.last_batch, self.reads, self.outcomes, self.opened = 0.0, (0, 0), [], [], []
         machine = SimpleNamespace(last_batch=lambda origin: self.last_batch)
         self.driver = SimpleNamespace(
-            machine=machine, member_id=1, leader_id=leader_id, on_turn=[], read=self.reads.append
+            machine=machine,
+            node=SimpleNamespace(conf=SimpleNamespace(voters=voters)),
+            member_id=1,
+            incarnation=3,
+            leader_id=leader_id,
+            on_turn=[],
+            read=self.reads.append,
         )
         self.gate = DataGate(self.driver, lambda: self.now, 1.0, lambda: self.opened.append(True))
         for path in (RANGE, STATUS):
@@ -55,3 +61,13 @@ def test_a_write_of_this_member_in_the_replayed_log_opens_the_gate_without_a_quo
         done(errors.NoLeader())
     assert member.outcomes == [(RANGE, None), (STATUS, None)]
     assert (member.opened, member.driver.on_turn) == ([True], [])
+
+
+def test_a_sole_voter_serves_nothing_from_the_database_of_an_earlier_start():
+    member = NewMember(leader_id=1, voters=(1,))
+    member.last_batch = (2, 1)
+    member.run_until(0.1)
+    assert member.outcomes == []
+    member.last_batch = (3, 1)
+    member.run_until(0.2)
+    assert member.outcomes == [(RANGE, None), (STATUS, None)]
