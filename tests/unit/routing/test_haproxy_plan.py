@@ -6,6 +6,7 @@ placeholder is a dummy server that makes requests wait after a reload.
 """
 
 import asyncio
+import contextlib
 from dataclasses import replace
 
 import pytest
@@ -257,16 +258,18 @@ def test_responses_that_mean_a_command_was_rejected(command, answer, expected):
 async def haproxy_2_4(reader, writer):
     """Acts as HAProxy 2.4, which adds servers only in experimental mode (its management guide, "add server")."""
     is_experimental, terminator = False, "\n"
-    while (command := (await reader.readline()).decode().strip()) not in ("", "quit"):
-        answer = ""
-        if command == "prompt":
-            terminator = "\n> "
-        elif command == "experimental-mode on":
-            is_experimental = True
-        elif command.startswith("add server "):
-            answer = "New server registered.\n" if is_experimental else "This needs the experimental mode.\n"
-        writer.write(f"{answer}{terminator}".encode())
-    writer.close()
+    with contextlib.closing(writer):
+        while (command := (await reader.readline()).decode().strip()) not in ("", "quit"):
+            answer = ""
+            if command == "prompt":
+                terminator = "\n> "
+            elif command == "experimental-mode on":
+                is_experimental = True
+            elif command.startswith("add server "):
+                answer = (
+                    "New server registered.\n" if is_experimental else "This needs the experimental mode.\n"
+                )
+            writer.write(f"{answer}{terminator}".encode())
 
 
 async def test_servers_are_added_in_haproxy_2_4(tmp_path):
