@@ -43,12 +43,10 @@ _PORT = re.compile(r"(?:127\.0\.0\.[\w$]+|localhost|\[::1?\]|0\.0\.0\.0|--addres
 _END_OF_BLOCK = "=== next block ==="
 # A background proxy may print its address at any time, and the IDs of containers and networks are random.
 _NOT_SHOWN = re.compile(r"^(listening on .*|[0-9a-f]{64})\n", re.MULTILINE)
-_QUERY = re.compile(r"curl|dig")
 _COMMAND = re.compile(
     r"(?:^|[|;&(]) *(?:(?:if|then|until|while|do|!|\w+=\w*) +)*([\w-]+)(?=\s)", re.MULTILINE
 )
 TIMEOUT_S = 100.0
-RETRY_S = 10.0
 STOP_TIMEOUT_S = 10.0
 
 
@@ -148,17 +146,12 @@ class _Session:
         self._buffer = b""
 
     def run(self, block):
-        """Runs a block, and returns its output. Queries (curl, dig) are repeated until they return the output on the
-        page, because a change reaches a proxy after some milliseconds."""
-        output, retry_deadline = self._run_once(block), time.monotonic() + RETRY_S
-        if block.output is None:
-            return output
-        is_query = all(_QUERY.match(line) for line in block.text.splitlines())
-        while self._without_varying(output) != self._without_varying(block.output):
-            assert is_query and time.monotonic() < retry_deadline, (
+        """Runs a block once, as a reader does, and returns its output. Fails if it differs from the page."""
+        output = self._execute(block)
+        if block.output is not None:
+            assert self._without_varying(output) == self._without_varying(block.output), (
                 f"{block.text}prints {output!r}, not {block.output!r}"
             )
-            output = self._run_once(block)
         return output
 
     def _without_varying(self, text):
@@ -166,7 +159,7 @@ class _Session:
             text = re.sub(pattern, "*", text)
         return text.rstrip("\n")
 
-    def _run_once(self, block):
+    def _execute(self, block):
         text = block.text
         if block.language == "python":
             text = f"python - <<'END_OF_PYTHON'\n{text}END_OF_PYTHON\n"
