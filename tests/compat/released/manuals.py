@@ -5,7 +5,13 @@ import subprocess
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-RELEASES = {"0.2.0": "83926786", "0.3.0": "040c5237", "0.4.0": "02b32844", "0.5.0": "60ddc0de"}
+RELEASES = {
+    "0.2.0": "83926786",
+    "0.3.0": "040c5237",
+    "0.4.0": "02b32844",
+    "0.5.0": "60ddc0de",
+    "0.6.0": "a7f2c0cd",
+}
 
 
 @functools.cache

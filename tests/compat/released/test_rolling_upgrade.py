@@ -18,7 +18,7 @@ from tools.launcher.process import Process
 from tools.launcher.programs import KVCTL, KVSTORE
 from tools.launcher.waiting import wait_for
 
-RELEASES = {"0.1.0": "59827af6", "0.4.0": "02b32844", "0.5.0": "60ddc0de"}
+RELEASES = {"0.1.0": "59827af6", "0.5.0": "60ddc0de", "0.6.0": "a7f2c0cd"}
 """The commits of the first release, and of the last two."""
 HOSTS = {"n1": "127.0.0.1", "n2": "127.0.0.2", "n3": "127.0.0.3"}
 REQUESTS_PER_STEP = 100
