@@ -41,7 +41,7 @@ sys.exit(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_modules_that_an_idle_member_has_imported(tmp_path):
     program = tmp_path / "member"
     program.write_text(MEMBER.format(python=sys.executable, directory=tmp_path))

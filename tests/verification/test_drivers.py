@@ -122,7 +122,7 @@ def test_every_driver_has_a_short_run():
     assert import_module("tests.system.current.__main__").main and import_module("tests.system.minimal").main
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.timeout(LIMIT_S + 10)
 @pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
 def test_a_short_run_passes(run):
@@ -136,7 +136,7 @@ def test_a_short_run_passes(run):
     assert re.search(run.expected, output), output
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.timeout(LIMIT_S + 10)
 def test_simulated_hosts_receive_changes_and_only_healthy_instances_count_as_lost():
     """Two hosts are too few for the leader to hold their instances during the outage."""

@@ -9,6 +9,7 @@ import pytest
 from tools.launcher.hosts import require_namespaces
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "events",
     [

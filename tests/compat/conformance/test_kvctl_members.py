@@ -39,7 +39,7 @@ def last_line(text):
     return line.replace("member ID already exist", "Peer URLs already exists")
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_output_and_errors_equal_etcdctls(cluster):
     """Runs the same commands with etcdctl and then with kvctl, using another URL and ID, and compares the output."""
     probe_command = [
@@ -104,7 +104,7 @@ def start(cluster, member, add_output):
     member.start()
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_members_are_added_promoted_and_replaced_with_kvctl(tmp_path):
     fourth, fifth = (new_member(name, tmp_path) for name in ("m4", "m5"))
     with running_cluster(size=3) as cluster:

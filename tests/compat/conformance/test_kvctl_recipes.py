@@ -171,6 +171,7 @@ def test_interactive_watches_print_the_same_as_etcdctl(endpoint, start):
 FORMATS = ("simple", "json", "fields", "protobuf")
 
 
+@pytest.mark.deep
 def test_watches_print_the_same_as_etcdctl_in_every_format(endpoint, start):
     """All programs see the same past events and then one live event. Their output is compared up to that event."""
     # Revoke the leases of other tests, because an expiry would add events.
@@ -195,6 +196,7 @@ def test_watches_print_the_same_as_etcdctl_in_every_format(endpoint, start):
         assert outputs["kvctl", write_out] == outputs["etcdctl", write_out]
 
 
+@pytest.mark.deep
 def test_a_rejected_watch_prints_the_same_as_etcdctl_in_every_format(start):
     """The server rejects the watch because its range is empty."""
     for name in FORMATS:
@@ -246,6 +248,7 @@ def test_mirror_copies_follows_and_resumes(endpoint, start):
     assert stderr.startswith("1 keys; resume with --rev ")
 
 
+@pytest.mark.deep
 def test_mirrored_keys_with_a_ttl_expire_unless_the_next_mirror_renews_them(endpoint, start):
     words = ("make-mirror", endpoint, "--prefix=from/", "--dest-prefix=to/", "--ttl=3s")
     for key in ("from/a", "from/b"):

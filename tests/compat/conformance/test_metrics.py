@@ -66,6 +66,7 @@ def exercise(cluster):
     return scrape(member.endpoint)
 
 
+@pytest.mark.deep
 def test_every_metric_of_etcd_exists(ours):
     our_metrics = exercise(ours)
     with running_cluster("etcd", flags=["--metrics", "extensive", *QUICK_ELECTIONS]) as reference:

@@ -147,7 +147,7 @@ def fill_in(expression):
     return expression.replace("$job", "kvstore").replace("$__rate_interval", WINDOW)
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_every_panel_of_the_dashboard_shows_data(cluster, tmp_path):
     expressions = dashboard_expressions()
     assert len(expressions) > 30
@@ -181,7 +181,7 @@ def test_panels_do_not_overlap():
         occupied |= cells
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_each_alert_fires_only_for_its_cause():
     """promtool runs the scenarios in alerts_test.yml, which must make every alert fire."""
     folder = ALERTS.parent

@@ -35,7 +35,7 @@ def test_generated_calls_are_answered_as_etcd_answers_them(pair):
     assert len(pair.calls) > 20 and len(pair.codes) >= 8, (pair.calls, pair.codes)
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_generated_commands_print_the_same_with_kvctl_as_with_etcdctl(pair):
     programs, seed = Programs(pair), 1
     while programs.ran.total() < COMMANDS:

@@ -34,7 +34,7 @@ SETTINGS_LIMITS = {
 # The tests import the cases themselves, so that other workers do not load FastAPI and pydantic.
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_lock_programs():
     from tests.compat.previous.lock_cases import CASES, faults
 

@@ -222,7 +222,7 @@ def test_restore_from_an_archive_in_an_s3_bucket(tmp_path):
         assert restore_and_read(tmp_path / "before", archive, revision=2) == (2, {b"a": b"before"})
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_an_outage_is_logged_once_and_caught_up_by_the_next_leader(tmp_path):
     """During the outage, all members retain their logs for longer than they would for an unreachable follower."""
     archive, folder = Archive(f"file://{tmp_path}/archive"), tmp_path / "archive"
@@ -274,7 +274,7 @@ def test_an_archiving_process_that_was_killed_is_started_again(tmp_path):
     assert len(archive.open()[1]) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_every_member_reports_whether_the_archive_is_up_to_date(tmp_path):
     flags = [*QUICK_ELECTIONS, "--archive-url", f"file://{tmp_path}/archive"]
     with running_cluster(size=3, flags=flags, directory=tmp_path) as cluster:

@@ -112,7 +112,7 @@ def test_damaged_database_is_replaced_by_a_copy_from_another_member():
         assert sum(line["msg"] == COPIED for line in victim.log_lines()) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_a_snapshot_is_not_sent_again_while_it_is_checked():
     """Starting the process that checks the snapshot takes longer than a heartbeat interval."""
     flags = [
@@ -177,7 +177,7 @@ def test_every_kind_of_read_starts_a_repair(how):
         assert read_local(member, b"k") == b"good value"
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_a_snapshot_comes_from_another_member_if_the_first_is_corrupt(tmp_path):
     backup = tmp_path / "backup.db"
     with running_cluster(size=3) as cluster:
@@ -284,7 +284,7 @@ def force_database_copy(cluster, prepare):
     assert read_local(victim, b"k") == b"good value"
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("offset", ["16", "8202"], ids=["copy cannot be sent", "corruption is found later"])
 def test_another_copy_is_taken_if_the_first_is_damaged(tmp_path, monkeypatch, offset):
     flip_file = tmp_path / "flip"
@@ -295,7 +295,7 @@ def test_another_copy_is_taken_if_the_first_is_damaged(tmp_path, monkeypatch, of
         assert not flip_file.exists()
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_a_copy_is_fetched_although_the_database_lists_outdated_members():
     def change_other_member_ids(victim):
         (victim.data_dir / "member/members").unlink()  # the file is also missing after an upgrade

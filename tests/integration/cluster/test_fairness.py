@@ -21,7 +21,7 @@ CALL_NAMES = (
 SIZES = fairness_calls.Sizes(keys=100_000, leases=50_000, watchers=10_000, users=0)
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 async def test_long_requests_are_spread_over_iterations_of_the_event_loop(tmp_path):
     """A request that never yields would spend nearly all of its CPU time in one iteration, on any host."""
     meters = fairness.Meters(tmp_path)

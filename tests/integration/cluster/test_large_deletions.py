@@ -24,7 +24,7 @@ def cluster():
         yield running
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("name", CALLS)
 async def test_writes_continue_until_the_deletion_is_applied(cluster, name):
     """The writes go to the range that is being deleted, so a range deletion must also remove the keys that were written

@@ -29,6 +29,7 @@ def syncs(tmp_path, monkeypatch):
     return syncs
 
 
+@pytest.mark.deep
 def test_a_member_syncs_every_write_fully_and_recovers_from_a_kill(syncs, tmp_path):
     with running_member(f"--archive-url={(tmp_path / 'archive').as_uri()}", folder=tmp_path) as member:
         [segment] = (tmp_path / "data/member").rglob("*.wal")
@@ -61,6 +62,7 @@ def test_a_write_is_not_acknowledged_if_the_full_sync_fails(syncs, tmp_path):
     assert "Input/output error" in (tmp_path / "log").read_text()
 
 
+@pytest.mark.deep
 def test_the_pytest_fixture_starts(syncs, tmp_path):
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["kvstore.testing.fixtures"]')
     (tmp_path / "test_application.py").write_text(

@@ -290,7 +290,7 @@ async def test_read_only_members_serve_without_the_cluster(tmp_path):
             assert (await watch.next(20)).events[0].kv.value == b"back"
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_founder_that_lost_its_disk_rejoins_with_the_same_flags():
     """In Kubernetes, the flags of a pod cannot be changed for a single start.
 

@@ -11,7 +11,7 @@ def peer_urls(member):
     return {peer.name: peer.peerURLs[0] for peer in member.calls.members()}
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_cluster_moves_to_new_addresses():
     with running_cluster(size=3, flags=QUICK_ELECTIONS) as cluster:
         first = cluster.members[0]

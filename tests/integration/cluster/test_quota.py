@@ -19,7 +19,7 @@ def quota_at(member):
         return client.quota("p/")
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_members_agree_after_a_crash_and_a_snapshot():
     """A killed member first catches up from the log. The second time, it misses so many writes that it needs a
     snapshot."""

@@ -111,6 +111,7 @@ async def test_serializable_reads_continue_without_the_cluster(cluster, tmp_path
     relay.close()
 
 
+@pytest.mark.deep
 async def test_leases_namespaces_and_the_list_of_relays(cluster, tmp_path):
     flags = ("--namespace=team/", "--resolver-prefix=relays", "--resolver-ttl=10")
     relays = [Relay(tmp_path, cluster.endpoints, *flags) for _ in range(2)]
@@ -131,6 +132,7 @@ async def test_leases_namespaces_and_the_list_of_relays(cluster, tmp_path):
         relay.close()
 
 
+@pytest.mark.deep
 async def test_watches_and_reads_survive_every_fault_of_their_relay(tmp_path):
     """The relay reaches the cluster through a gateway, which must skip an unreachable endpoint."""
     with running_cluster() as cluster:

@@ -34,7 +34,7 @@ def first_time(traces, kind, index):
     return min(at for first, last, at in lines if first <= index <= last)
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 async def test_trace_has_every_stage_of_every_put(tmp_path, monkeypatch):
     monkeypatch.setenv("KVSTORE_TRACE", str(tmp_path))
     async with Programs() as programs:

@@ -166,7 +166,7 @@ def test_console_shows_versions_side_by_side():
         browser.see("3 of 4 instances ready in 1 service")
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.timeout(180)
 def test_console_shows_check_results_and_routing_times(tmp_path):
     web, proxy = free_ports(2)
@@ -283,7 +283,7 @@ def test_console_below_a_path_of_a_reverse_proxy(tmp_path):
             nginx.wait()
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("width", [1280, 1440])
 def test_the_reason_for_a_refused_connection_fits_a_laptop_screen(width):
     reason = "connection refused: nothing listens on 127.0.0.1:9001, or only on ::1"

@@ -113,6 +113,7 @@ def test_key_tree_loads_only_visible_keys(browser, calls):
     browser.see("Live")
 
 
+@pytest.mark.deep
 def test_key_tree_follows_other_clients(browser, calls):
     calls.put(b"/live/first", b"1")
     wait_for_tree_node(browser, "/live/", click=True)
@@ -124,6 +125,7 @@ def test_key_tree_follows_other_clients(browser, calls):
     browser.until("![...document.querySelectorAll('.tree-name')].some(each => each.textContent === '/live/')")
 
 
+@pytest.mark.deep
 def test_values_are_shown_as_text_json_or_bytes(browser, calls):
     calls.put(b"/forms/json", b'{"a":[1,12345678901234567890],"b":{}}')
     calls.put(b"/forms/bytes", b"\x00\xffkv")
@@ -155,6 +157,7 @@ def test_concurrent_edit_shows_both_values(browser, calls):
     assert not calls.range(b"/edit/me").kvs
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "value",
     [b"\x00\\\xff", b"a\r\nb\\x41", b"\xef\xbb\xbf{}"],
@@ -171,6 +174,7 @@ def test_binary_values_survive_an_edit(browser, calls, value):
     assert calls.range(key).kvs[0].value == value + b"!"
 
 
+@pytest.mark.deep
 def test_history_includes_deletes_since_the_compaction(browser, calls):
     calls.put(b"/history", b"lost")
     start = calls.put(b"/history", b"first").header.revision
@@ -197,6 +201,7 @@ def test_history_includes_deletes_since_the_compaction(browser, calls):
     assert calls.range(b"/history").kvs[0].value == b"second\nline"
 
 
+@pytest.mark.deep
 def test_remaining_ttl_counts_down(browser, calls):
     browser.click("New key")
     browser.fill("key", "/leased")

@@ -123,6 +123,7 @@ async def test_events_wake_the_agent_and_the_registrar(site, web):
     await fleet_has(site, lambda fleet: not fleet.statuses[web.id].problem)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_published", [True, False], ids=["published", "as beside 0.5.0"])
 async def test_a_new_member_is_followed(site, web, is_published):
     if not is_published:
@@ -176,6 +177,7 @@ async def test_an_interrupted_removal_of_an_absent_host_is_completed(site, web, 
     await fleet_has(site, lambda fleet: absent.id not in fleet.hosts)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("failure", ["deleted user", "revoked certificate", "dead member"])
 async def test_an_idle_announcer_notices_a_failure_without_polling(site, web, monkeypatch, failure):
     monkeypatch.setattr(store_contact, "INTERVAL_S", TICK_S)
@@ -196,6 +198,7 @@ async def test_an_idle_announcer_notices_a_failure_without_polling(site, web, mo
             await until(lambda: "the store" in contact.problem)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("has_quorum", [True, False])
 async def test_an_interrupted_watch_is_a_failure_only_without_a_quorum(web, monkeypatch, has_quorum):
     failures, fail = [], Health.fail

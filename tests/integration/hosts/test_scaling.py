@@ -14,7 +14,7 @@ def record_calls(monkeypatch, owner, name):
     return calls
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 async def test_an_enrollment_fetches_as_many_keys_in_a_large_fleet_as_in_a_small_one(site, monkeypatch):
     token, fetched = await site.token(), record_calls(monkeypatch, Fleet, "_add")
 
@@ -31,7 +31,7 @@ async def test_an_enrollment_fetches_as_many_keys_in_a_large_fleet_as_in_a_small
     assert await count_keys() == in_small_fleet > 0
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 async def test_cached_records_follow_changes_deletions_and_invalid_values(site):
     cache, choices = store.RecordCache(), random.Random(1)
     for step in range(150):

@@ -155,6 +155,7 @@ def new_store(tmp_path):
         yield running
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("first_seed", range(0, scaled(SEEDS_PER_STORE), SEEDS_PER_STORE))
 def test_generated_recoveries(new_store, first_seed, monkeypatch):
     monkeypatch.setattr(recover_keys, "PAGE_KEYS", 3)

@@ -13,7 +13,7 @@ from kvstore.testing import fixtures
 _kvstore_session_member, kvstore_member = fixtures._kvstore_session_member, fixtures.kvstore_member
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("ending", ["kill", "stop", None])
 def test_the_fixture_recovers_from_the_previous_test(kvstore_member, ending):
     with kvstore_member.client() as client:

@@ -22,7 +22,7 @@ def file_bytes(member):
     return Path(member.data_dir, "member/db/state.mdb").stat().st_size
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_files_shrink_while_a_client_writes():
     with running_cluster(size=3) as cluster, ThreadPoolExecutor(1) as pool:
         calls = cluster.members[0].calls

@@ -24,7 +24,7 @@ def v2_service():
         yield [f"--discovery={token}"]
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("service", [v3_service, v2_service])
 def test_discovery_forms_a_cluster_and_refuses_further_members(tmp_path, service):
     with ExitStack() as stack:

@@ -23,7 +23,7 @@ def check(cluster, *flags):
     return result
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_kvstore_has_no_violation_and_the_checker_deletes_only_its_own_keys():
     with running_cluster(size=3, flags=QUICK_ELECTIONS) as cluster:
         endpoint_flags = ["--endpoints", cluster.endpoints[0]]

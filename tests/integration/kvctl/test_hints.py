@@ -82,7 +82,7 @@ HINTS = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize(("mistake", "corrected", "expected"), HINTS, ids=[row[0] for row in HINTS])
 def test_a_hint_works_as_typed(shell, mistake, corrected, expected):
     status, _, err = shell(mistake)
@@ -91,7 +91,7 @@ def test_a_hint_works_as_typed(shell, mistake, corrected, expected):
     assert status == 0 and expected in out, err
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("line", "typed", "status", "for_scripts", "addition"),
     [

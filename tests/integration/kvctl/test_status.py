@@ -68,6 +68,7 @@ def status(*flags, **variables):
     return states, " ".join(report["problems"]), " ".join(report["warnings"])
 
 
+@pytest.mark.deep
 def test_the_directory_is_found_only_for_its_own_cluster(host):
     expected = {"member": "ready", "agent": "ready", "proxy": "ready", "shop.example": "served"}, ""
     assert status(**host.variables)[:2] == status(f"--dir={host.directory}")[:2] == expected

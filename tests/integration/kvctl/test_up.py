@@ -255,7 +255,7 @@ async def test_containers_are_served_after_a_restart_with_a_member_that_cannot_s
         assert await asyncio.to_thread(up.stop) == 0 and "Traceback" not in up.log_tail(10**6)
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 async def test_the_announcer_follows_the_hold_time_of_each_run(host):
     """The application listens at 34 s, and the next probe is due at 40 s. Only a long --hold covers that wait."""
     engine = ChangingEngine()
@@ -284,7 +284,7 @@ async def test_the_announcer_follows_the_hold_time_of_each_run(host):
             assert await asyncio.to_thread(up.stop) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_the_proxy_serves_its_saved_sites_if_the_member_cannot_start(host):
     up = host.up()
     up.wait_output(READY)

@@ -187,6 +187,7 @@ def test_a_backup_that_does_not_work_is_refused_or_reported(hosts):
         host.wait(lambda: host.kvctl("status")[0] == 0 and ", ok, " in host.run("host", "list"))
 
 
+@pytest.mark.deep
 def test_a_running_host_on_loopback_is_adopted_at_another_address(hosts):
     first, host, *_ = hosts
     first.process = first.up()

@@ -23,6 +23,7 @@ def refusal(host, *flags):
     return text
 
 
+@pytest.mark.deep
 def test_former_members_that_return_together_follow_the_recovered_cluster(hosts):
     first, second, third, *_ = hosts
     token = first.launch().ready().token("--member")
@@ -94,6 +95,7 @@ def test_a_restore_changes_nothing_until_it_succeeds_and_can_be_repeated(hosts, 
     assert host.launch().ready().run("get", "greeting") == "greeting\nsaved\n"
 
 
+@pytest.mark.deep
 def test_a_host_whose_member_is_down_is_absent_and_can_restore_after_its_removal(hosts, tmp_path):
     first, second, *_ = hosts
     token = first.launch().ready().token("--member")

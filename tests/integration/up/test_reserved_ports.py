@@ -54,7 +54,7 @@ asyncio.run(write())
 
 
 @pytest.mark.root
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("program", [TEST_MEMBER, PRIVATE_MEMBER], ids=["testing", "up"])
 def test_a_starting_member_does_not_lose_its_ports(program, tmp_path):
     require_root("create network namespaces")

@@ -123,7 +123,7 @@ def test_a_host_that_may_not_change_groups_shares_nothing_and_keeps_running(
     assert caplog.text.count("needs CAP_CHOWN") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 async def test_an_existing_host_adds_what_is_missing_and_nothing_else(tmp_path):
     with contextlib.ExitStack() as stack:
         host = Host(stack, tmp_path)

@@ -21,6 +21,7 @@ def start(world, sites=0, proxies=2):
         world.start(number)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("can_reach_itself", [True, False])
 @pytest.mark.parametrize("wrong", [ELSEWHERE, ""], ids=["elsewhere", "no record"])
 @pytest.mark.parametrize("wrong_s", [1, 4, 7, 70, 305, 310, 700, 3599, 3910, 86400])
@@ -119,6 +120,7 @@ def test_a_renewal_succeeds_if_the_ca_fails_on_the_replaced_certificate(world):
     assert len(world.ca.times["certificate", SHOP]) == 2
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("fault", "max_refusals"), [("", 2 * issuer.MAX_ATTEMPTS), ("down", 2 * 65)])
 def test_all_sites_share_the_backoff_of_the_account(world, fault, max_refusals):
     world.ca.fault, world.ca.limited_ms = fault, (0, world.now_ms() + HOUR)

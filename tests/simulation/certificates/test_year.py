@@ -74,7 +74,7 @@ def inject_fault(world, rng):
     world.ca.fault = ""
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(scaled(3)))
 def test_every_name_recovers_and_no_limit_is_exceeded(world, seed, monkeypatch):
     # Idle wakeups would take nearly all the time. test_recovery.py uses the real intervals.

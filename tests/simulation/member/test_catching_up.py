@@ -30,7 +30,7 @@ def cluster(tmp_path, monkeypatch):
     return cluster
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_one_snapshot_is_enough_under_load(cluster):
     """The log is not trimmed while a snapshot is being sent, nor until the follower has the entries that follow it."""
     cluster.follower.start()
@@ -39,7 +39,7 @@ def test_one_snapshot_is_enough_under_load(cluster):
     assert has_caught_up(cluster)
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_a_snapshot_is_used_although_another_member_leads_when_it_arrives(cluster):
     """The new leader waits for the transfer to finish, and does not send another snapshot."""
     cluster.follower.start()

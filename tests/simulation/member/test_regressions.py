@@ -44,7 +44,7 @@ def test_batch_in_a_snapshot_is_not_applied_again(tmp_path, monkeypatch):
     assert cluster.values_written().count(b"once") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_a_member_that_restarts_often_trims_its_log(tmp_path):
     """The member must count the entries that were in its log before it started."""
     cluster = ThreeMembers(tmp_path)

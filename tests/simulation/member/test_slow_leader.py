@@ -12,7 +12,7 @@ def leaders(cluster):
     return [each.id for each in cluster.schedule.members.values() if each.driver.is_leader]
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_a_leader_with_a_slow_disk_hands_over_once(tmp_path):
     cluster = ThreeMembers(tmp_path, replace(NO_FAULTS, disk_delay_s=0.005))
     cluster.write(PAUSE_S + 2, 20)

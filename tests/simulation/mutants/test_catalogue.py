@@ -39,7 +39,7 @@ def test_every_mutant_names_its_row():
     assert all(FAMILIES.values())
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_every_test_that_is_named_for_a_mutant_detects_it():
     """The search calls pytest.main(), so it needs its own process."""
     numbers = [number for number, mutant in enumerate(ALL, 1) if mutant.__name__ in FOUND_BY_TESTS]

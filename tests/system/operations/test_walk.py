@@ -16,7 +16,7 @@ def check_walk(seed, steps, tmp_path):
         pytest.fail(outcome.report, pytrace=False)
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_a_short_walk_passes(tmp_path):
     check_walk(SHORT_SEED, SHORT_STEPS, tmp_path)
 

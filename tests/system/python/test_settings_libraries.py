@@ -112,6 +112,7 @@ def test_generated_keys_change_only_the_settings_that_they_name(python, seeds):
     python(generated_settings.__file__, seeds)
 
 
+@pytest.mark.deep
 def test_generated_classes_are_built_as_their_constructors_build_them(python, seeds):
     python(computed_settings.__file__, seeds)
 

@@ -8,7 +8,7 @@ import pytest
 from tools.launcher.hosts import require_namespaces
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("only", ["firewall", pytest.param("", marks=pytest.mark.deep)])
 def test_everything_works_again_without_a_restart(only):

@@ -31,7 +31,7 @@ def test_the_mix_matches_the_recording(seed):
     assert [percentile(in_flight, share) for share in (0.5, 0.9, 1)] == [3, 13, 55]
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 async def test_a_member_passes_and_wrong_results_fail(tmp_path, monkeypatch):
     async with control_plane(program_path("kvstore"), tmp_path) as (_, replay):
         await replay.run(generate(1, 400))

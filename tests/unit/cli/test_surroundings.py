@@ -80,7 +80,7 @@ def faults(tmp_path_factory):
         }
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_every_command_under_every_fault(faults, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     failures = []

@@ -165,7 +165,7 @@ def test_each_invalid_instance_gets_one_message_with_a_valid_example(member, cli
             assert decode(key.encode(), value.encode()).is_ready
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_only_a_terminal_is_told_that_a_service_is_unknown(member, client):
     assert list_services(member, "wbe").stdout == "nothing is announced\n"
     screen, terminal = pty.openpty()

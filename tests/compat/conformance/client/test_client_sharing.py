@@ -39,7 +39,7 @@ else:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("mode", ["threads", "tasks", "fork", "gevent"])
 def test_every_kind_of_object_can_be_shared(endpoint, mode):
     command = [sys.executable, "-P", sharing.__file__, mode, endpoint]

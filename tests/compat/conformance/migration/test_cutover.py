@@ -79,6 +79,7 @@ def write_outcome(pair, key):
     return "forwarding" if pair.target.range(key).kvs else "writable"
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("state", "signal_number", "outcome", "disarm"), list(transitions()))
 def test_abort_and_retry(tmp_path, state, signal_number, outcome, disarm):
     with migration_pair("kvstore", "etcd", tmp_path, short_ttl_s=500) as pair:
@@ -157,6 +158,7 @@ def test_a_changed_user_or_role_prevents_a_cutover(tmp_path, method, fields, rea
         assert write_outcome(pair, b"after the refusal") == "writable"
 
 
+@pytest.mark.deep
 def test_etcd_rejects_an_old_token_without_waiting(tmp_path):
     """The token ends with a Raft index that etcd's new log has not reached, and etcd must not wait for that index."""
     with migration_pair("kvstore", "etcd", tmp_path, short_ttl_s=500) as pair:

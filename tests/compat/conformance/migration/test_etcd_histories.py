@@ -49,7 +49,7 @@ def observe(calls, compacted):
     }
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", SEEDS)
 def test_kvstore_has_the_same_state_as_etcd(seed, tmp_path):
     history = History(seed, tmp_path, ETCD)

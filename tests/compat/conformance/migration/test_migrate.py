@@ -101,6 +101,7 @@ def test_source_and_target_are_one_cluster_each(pair, sources, targets, reason):
         assert (status, reason in errors.decode()) == (1, True), errors
 
 
+@pytest.mark.deep
 def test_migration_resumes_or_restarts_after_a_compaction(pair):
     """The state file records the progress. A state file that belongs to other clusters is rejected."""
     pair.run("--force")
@@ -150,6 +151,7 @@ async def test_a_revision_is_written_exactly_once_and_in_order(tmp_path):
             )
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("old", "new"), [("kvstore", "etcd"), ("etcd", "kvstore")])
 def test_revisions_continue_in_a_target_restored_from_a_snapshot(old, new, tmp_path):
     """The target receives every write since the snapshot at its original revision, so watches and versions stay valid,
@@ -214,6 +216,7 @@ def test_a_cutover_from_etcd_is_rejected(pair):
     assert status and "start kvstore in etcd's data directory" in errors
 
 
+@pytest.mark.deep
 def test_a_key_that_is_too_large_is_named_and_can_be_deleted(pair, tmp_path):
     with running_cluster(flags=["--max-request-bytes=1000000"]) as small:
         small_pair = MigrationPair(pair.members[0], small.members[0], tmp_path)

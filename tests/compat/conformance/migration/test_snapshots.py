@@ -107,7 +107,7 @@ def test_restored_snapshot_serves_the_same_data(saved, server, tmp_path):
 
 
 # The origin of the snapshot does not matter for this test.
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("saved", ["etcd"], indirect=True)
 def test_restored_cluster_accepts_a_new_member(saved, tmp_path):
     """With the default options, a watch from an old revision gets an error, and a fourth member can join, although no

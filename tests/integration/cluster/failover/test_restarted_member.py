@@ -104,6 +104,7 @@ def assert_no_request_fails(cluster, restarted, login):
     asyncio.run(put())
 
 
+@pytest.mark.deep
 @WITH_AND_WITHOUT_LOGIN
 def test_a_member_behind_a_closed_peer_port_fails_no_request(login):
     with (
@@ -123,6 +124,7 @@ def test_a_member_behind_a_closed_peer_port_fails_no_request(login):
         assert not has_rejoined(follower)
 
 
+@pytest.mark.deep
 @WITH_AND_WITHOUT_LOGIN
 def test_a_member_that_receives_a_snapshot_fails_no_request(login):
     flags = ["--bcrypt-cost=4", "--snapshot-count=100", "--snapshot-send-bytes-per-s=10000"]

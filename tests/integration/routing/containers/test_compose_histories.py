@@ -162,7 +162,7 @@ async def play(env, tmp_path, engine, seed, steps, labels=("", "", "firm")):
                 await deployment.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("engine", ENGINES)
 async def test_a_short_history(env, tmp_path, engine):
     changes = random.Random(engine).sample(["add", "move", "swap", "scale"], 4)

@@ -147,6 +147,7 @@ class Host:
         return problems
 
 
+@pytest.mark.deep
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize(
     "seed",

@@ -168,6 +168,7 @@ async def test_idle_streams_delay_no_request(small, caplog, path):
     assert not await is_page_delayed(small, caplog)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("count", [54, 160])
 async def test_idle_websockets_count_with_what_they_hold(small, caplog, count):
     small.local.proxy.clients.max_memory_bytes = 10 << 20  # The page needs 6.5 MiB, and a WebSocket 38 KiB.

@@ -191,7 +191,7 @@ async def test_a_handshake_waits_until_the_certificates_have_been_read(world):
     assert await handshake == serial
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 async def test_a_proxy_without_a_ca_follows_the_remaining_proxy_after_a_trial_with_another_ca(world):
     await world.proxy(*world.pebble.flags).start()
     follower = await world.proxy().start()

@@ -10,7 +10,7 @@ from tests.support.routing.sites import site
 from tools.launcher.waiting import until
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 async def test_the_routes_show_the_expiry_and_the_error_of_a_name_that_points_elsewhere(world):
     async def routes(*flags):
         words = [f"--endpoints={world.env.endpoint}", "services", "routes", *flags]

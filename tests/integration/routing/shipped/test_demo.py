@@ -11,7 +11,7 @@ from tests.support.pages import ROOT
 REJECTING_HAPROXY = "#!/bin/sh\necho '[ALERT] parsing [/etc/haproxy.cfg:8]: unknown keyword' >&2; exit 1\n"
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_a_proxy_that_has_exited_is_reported_with_its_message(tmp_path):
     (tmp_path / "haproxy").write_text(REJECTING_HAPROXY)
     (tmp_path / "haproxy").chmod(0o755)

@@ -73,7 +73,7 @@ def test_an_unusable_file_of_endpoints_changes_nothing(tmp_path, content):
     assert endpoints_now(client) == ["one", "two"]
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 async def test_announcer_and_proxy_move_to_a_replaced_cluster_that_first_rejects_them(tmp_path):
     """The old member keeps running. The new one has another cluster ID, a lower revision and no leases."""
     with running_cluster() as old, running_cluster(flags=["--bcrypt-cost=4"]) as new:

@@ -9,7 +9,7 @@ from tests.support.depth import scaled
 from tests.support.routing.machine import network, running_machine
 from tools.launcher.programs import require_program
 
-pytestmark = pytest.mark.deep
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("seed", range(scaled(1)))

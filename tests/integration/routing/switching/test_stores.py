@@ -9,6 +9,7 @@ from tools.launcher.ports import free_ports
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.deep
 async def test_a_proxy_of_another_member_is_awaited_and_a_dead_member_gets_a_warning():
     with running_cluster(size=3) as cluster:
         leader = cluster.leader()
@@ -40,6 +41,7 @@ async def test_etcd_needs_force():
             assert {await site.visit(url) for _ in range(4)} == {"new"}
 
 
+@pytest.mark.deep
 async def test_a_proxy_behind_a_grpc_proxy_cannot_confirm():
     with running_cluster() as cluster:
         async with running_site(cluster.members[0].endpoint) as site:

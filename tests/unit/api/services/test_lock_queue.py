@@ -92,7 +92,7 @@ def reads(monkeypatch):
     return counts
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("count", [30, 300])
 @pytest.mark.parametrize("local_every", [1, 3])
 def test_a_waiter_reads_a_few_records_however_long_the_queue_is(member, reads, count, local_every):
