@@ -21,7 +21,7 @@ WORKERS := $(shell expr $$(nproc) + 1)
 RUN := tools/with-tmpdir $(BIN)/python
 PYTEST := $(RUN) -m pytest
 ALL_CORES := -n $(WORKERS) --dist worksteal
-# Without the unit tests, a worker waits half of the time.
+# In the slow tests, a worker waits half of the time.
 WAITING_TESTS := -n $(shell expr 2 \* $$(nproc)) --dist worksteal
 
 VERIFY := simulation members bugs crash archive differential generated cluster operations conformance takeover abuse routing python console compiled previous speed containers packages minimal current
@@ -183,24 +183,26 @@ proto: $(STAMP)  ## regenerate kvstore/pb from proto/
 demo: $(RUNTIME) ## route traffic to a service, kill the leader and lose nothing; KEEP=1 keeps it running
 	$(BIN)/python -m tools.demo $(if $(KEEP),--keep)
 
-quick: $(LIGHT)  ## run the unit tests that need only Python (under a minute)
-	DEPTH=$(or $(DEPTH),0.25) $(PYTEST) tests/unit --ignore tests/unit/benchmarks -m "not deep and not slow" -n $$(nproc) --dist worksteal \
-		-W error::pytest.PytestUnraisableExceptionWarning
+# These targets differ only in the tests that they select. The `verify-*` targets generate more examples.
+quick test test-unprivileged test-wheel coverage: export DEPTH ?= 0.25
+quick test test-unprivileged test-wheel coverage: export TEST_SERVERS := kvstore
 
-# EXCEPT="wheel unprivileged" omits what test-wheel and test-unprivileged run. test-unprivileged takes EXCEPT=wheel.
+quick: $(LIGHT)  ## run the part of `make test` that needs only Python (about a minute)
+	$(PYTEST) -m "not deep and not slow" $(ALL_CORES) tests/unit --ignore tests/unit/benchmarks
+
+# EXCEPT=unprivileged omits what test-unprivileged runs.
 test: $(STAMP)   ## run the unit tests, the main path of each feature and a short simulation; SLOW=1 adds the rest of CI's tests, TESTS=… selects some
 	$(if $(TESTS),,PYTHONHASHSEED=1 $(RUN) -m tests.verification simulation --seeds $(or $(SEEDS),300))
-	DEPTH=$(or $(DEPTH),$(if $(SLOW),1,0.25)) TEST_SERVERS=kvstore $(PYTEST) -m "not deep$(if $(SLOW),, and not slow)$(EXCEPT:%= and not %)" \
-		$(ALL_CORES) $(or $(TESTS),tests)
+	$(PYTEST) -m "not deep$(if $(SLOW),, and not slow)$(EXCEPT:%= and not %)" \
+		$(if $(SLOW),$(WAITING_TESTS),$(ALL_CORES)) $(or $(TESTS),tests)
 
 test-unprivileged: $(STAMP) ## run the unit tests as an ordinary user, even if root calls make; TESTS=… selects some
-	TEST_SERVERS=kvstore $(BIN)/python -m tests.system.as_user pytest -m "unprivileged and not deep$(EXCEPT:%= and not %)" \
-		$(ALL_CORES) $(or $(TESTS),tests/unit)
+	$(BIN)/python -m tests.system.as_user pytest -m "unprivileged and not deep" $(ALL_CORES) $(or $(TESTS),tests/unit)
 
 # Measuring slows programs down and adds imports, which fails some tests. Those failures do not stop the report.
 coverage: $(STAMP) ## report the branch coverage of CI's tests by package, including child processes; TESTS=… selects some
 	rm -rf build/coverage
-	-TEST_SERVERS=kvstore $(RUN) -m coverage run -m pytest -m "not deep" --timeout 600 $(ALL_CORES) $(or $(TESTS),tests)
+	-$(RUN) -m coverage run -m pytest -m "not deep" --timeout 600 $(ALL_CORES) $(or $(TESTS),tests)
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage json --quiet -o build/coverage/report.json
 	$(BIN)/python -m tests.support.coverage.report build/coverage/report.json
@@ -209,26 +211,25 @@ check: $(LIGHT)  ## check format, lint and types without changing files
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy kvstore raft tools
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin kvstore raft
 
 # The wheel that `pip install .` builds. It is built from a copy, so that no leftovers of the checkout get into it.
-# It has its own pip, so that it can be built while .venv is being installed.
-$(INSTALLED)/.built: pyproject.toml setup.py $(shell git ls-files kvstore raft)
+$(INSTALLED)/.built: $(STAMP) setup.py $(shell git ls-files kvstore raft)
 	rm -rf $(INSTALLED)
 	mkdir -p $(INSTALLED)
 	@touch $(INSTALLED)/.begun # a file that is edited during the build must be newer than the target
 	git ls-files -z | xargs -0 cp --parents -t $(INSTALLED)
-	$(PYTHON) -m venv $(INSTALLED)/.pip
-	$(INSTALLED)/.pip/bin/pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir $(INSTALLED)/dist ./$(INSTALLED)
+	$(BIN)/pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir $(INSTALLED)/dist ./$(INSTALLED)
 	@mv $(INSTALLED)/.begun $@
 
-test-install: $(LIGHT) $(INSTALLED)/.built ## check that `pip install .` and `pip install git+URL` work in a clean environment
-	$(RUN) -m tests.system.installed $(INSTALLED)/dist/*.whl
+test-install: $(LIGHT) ## check that `pip install git+URL` works in a clean environment without a compiler
 	$(RUN) -m tests.system.installed
 
-test-wheel: $(STAMP) $(INSTALLED)/.built ## run the tests of members, kvctl and proxies on the compiled wheel; TESTS=… selects others
-	TEST_SERVERS=kvstore $(RUN) -m tests.system.with_wheel $(INSTALLED)/dist/*.whl pytest $(WAITING_TESTS) \
+# The record describes the copy that was compiled, because the checkout may have been edited since.
+test-wheel: $(INSTALLED)/.built ## test the compiled wheel that `pip install .` builds, and record that for CI; TESTS=… selects tests
+	$(RUN) -m tests.system.installed $(INSTALLED)/dist/*.whl
+	$(RUN) -m tests.system.with_wheel $(INSTALLED)/dist/*.whl pytest $(WAITING_TESTS) \
 		$(or $(TESTS),@tests/on_wheel.txt -m "not deep")
+	$(if $(TESTS),,cd $(INSTALLED) && $(CURDIR)/$(BIN)/python -m tools.compiled_digest >$(CURDIR)/.ci/tested-wheel.sha256)
 
 fix: $(STAMP)    ## apply formatting and safe lint fixes
 	$(BIN)/ruff format .
@@ -323,10 +324,11 @@ verify-python: $(STAMP) ## test the client-only wheel, and the guides under guni
 verify-console: $(STAMP) site ## test the web console and the site in Chromium
 	$(PYTEST) tests/integration/console
 
-verify-compiled: $(STAMP) $(COMPILED)/.built ## run the tests on the profile-optimized wheel; TESTS=… selects some
+verify-compiled: $(COMPILED)/.built $(INSTALLED)/.built ## run the tests on the profile-optimized wheel, and try `pip install .`; TESTS=… selects some
+	$(RUN) -m tests.system.installed $(INSTALLED)/dist/*.whl
 	$(RUN) -m tests.system.with_wheel $(COMPILED)/dist/*.whl tests.verification simulation --seeds 1000
 	TEST_SERVERS=kvstore $(RUN) -m tests.system.with_wheel $(COMPILED)/dist/*.whl pytest $(ALL_CORES) \
-		$(or $(TESTS),tests/unit tests/fuzz tests/compat/conformance $(addprefix tests/integration/,backup cluster kvctl routing))
+		$(or $(TESTS),tests/unit tests/fuzz tests/compat/conformance tests/compat/stored $(addprefix tests/integration/,backup cluster kvctl routing))
 
 COMPARE := $(RUN) -m tests.compat.previous $(RELEASE:%=--release %) $(CANDIDATE:%=--candidate %) $(SEED:%=--seed %)
 
@@ -336,7 +338,6 @@ verify-previous: $(STAMP) ## compare results and CPU time with the last release,
 
 verify-speed: $(STAMP) ## compare only a member's CPU time with the last release's (2 minutes)
 	$(COMPARE) --parts costs --areas store watch
-	$(PYTEST) tests/unit/benchmarks
 
 verify-containers: $(STAMP) ## test the image, labels and Compose file with real Docker and Podman engines; needs root (20 minutes); ROUNDS=n
 	CONTAINERS=1 $(PYTEST) tests/system/containers --timeout 1200

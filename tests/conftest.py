@@ -110,12 +110,6 @@ SOURCE_ONLY = {
 }
 """The directories, files and test functions that are skipped on the compiled build, by reason."""
 
-ON_WHEEL = [
-    path.removeprefix("tests/") for path in Path(__file__).with_name("on_wheel.txt").read_text().split()
-]
-"""The directories that `make test-wheel` runs. They include the unit tests of the compiled modules, which
-reach the rare paths where a type check of the compiled code may fail."""
-
 
 @functools.cache
 def names_of_file(path):
@@ -153,10 +147,6 @@ def pytest_collection_modifyitems(items):
         reasons = [reason for reason, names in SOURCE_ONLY.items() if is_listed(item, names)]
         if COMPILED and reasons:
             item.add_marker(pytest.mark.skip(reason=f"cannot run on the compiled build: {reasons[0]}"))
-        # On the uncompiled build, a test that the compiled build skips gets no `wheel` marker, so that `make test
-        # EXCEPT=wheel` still runs it.
-        if is_listed(item, ON_WHEEL) and (COMPILED or not reasons):
-            item.add_marker("wheel")
         if is_listed(item, ["unit"]) and not item.get_closest_marker("root"):
             item.add_marker("unprivileged")
 

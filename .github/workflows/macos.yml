@@ -1,4 +1,4 @@
-# Checks that a development member, the Python client and the pytest fixture work on macOS.
+# Checks the types for macOS, and that a development member, the Python client and the pytest fixture work there.
 name: macos
 on:
   push:
@@ -16,4 +16,5 @@ jobs:
         with:
           python-version: "3.13"
       - run: python -m pip install --editable '.[light]' --config-settings editable_mode=compat
+      - run: python -m mypy kvstore raft
       - run: python -m pytest tests/integration/cluster/test_macos.py

@@ -12,7 +12,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: # VERIFY in the Makefile
+        suite: # VERIFY in the Makefile, except speed, which is a part of previous
           - simulation
           - members
           - bugs
@@ -30,7 +30,6 @@ jobs:
           - console
           - compiled
           - previous
-          - speed
           - containers
           - packages
           - minimal
@@ -55,3 +54,4 @@ jobs:
           generate-run-shell: false
       - run: tools/install-packages verify
       - run: make verify-${{ matrix.suite }}
+        if: matrix.suite != 'previous' || github.ref_type != 'tag' # for a tag, `make release` runs that suite

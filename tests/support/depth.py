@@ -1,6 +1,6 @@
 """Scales the number of generated examples, schedules and fault positions in a test.
 
-The environment variable DEPTH is the factor: 1 in CI, less in `make quick` and `make test`, more in `make verify`.
+The environment variable DEPTH is the factor: 0.25 in `make test` and CI, and at least 1 in `make verify`.
 """
 
 import os

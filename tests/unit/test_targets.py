@@ -4,6 +4,7 @@ import logging
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +14,7 @@ import yaml
 
 from tests.support import pages, skips
 from tests.support.programs import run_kvctl
+from tools import compiled_digest
 from tools.launcher.programs import VENV_PROGRAMS, MissingRequirement, debian_packages
 
 ROOT = Path(__file__).parents[2]
@@ -50,13 +52,19 @@ def matrix_of(workflow):
 
 def test_the_nightly_workflow_has_a_job_for_every_verify_target():
     suites = re.findall(r"^verify-(\w+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    assert sorted(matrix_of("verify")["suite"]) == sorted(suites)
+    assert sorted([*matrix_of("verify")["suite"], "speed"]) == sorted(suites)  # previous includes speed
 
 
-def test_the_ci_jobs_share_only_the_environment_and_together_run_everything(tmp_path):
-    stubs = {"tools/install-packages": "#!/bin/sh\n", "bin/make": '#!/bin/sh\nprintf "%s\\n" "$@" >&2\n'}
+@pytest.fixture
+def ci_targets(tmp_path):
+    """Returns a function that runs .ci/run in a tree with stub programs, and returns the arguments that make got."""
+    stubs = {
+        "tools/install-packages": "#!/bin/sh\n",
+        "bin/make": '#!/bin/sh\nprintf "%s\\n" "$@" >&2\n',
+        ".venv/bin/python": "#!/bin/sh\necho current\n",  # prints the digest of the compiled code
+    }
     for name, text in {**stubs, ".ci/run": (ROOT / ".ci/run").read_text()}.items():
-        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)
 
@@ -67,10 +75,44 @@ def test_the_ci_jobs_share_only_the_environment_and_together_run_everything(tmp_
         )
         return {argument for argument in result.stderr.splitlines() if not argument.startswith("-")}
 
-    source, wheel = map(targets, matrix_of("ci")["job"])
+    return targets
+
+
+def test_the_ci_jobs_share_only_the_environment_and_together_run_everything(ci_targets):
+    source, wheel = map(ci_targets, matrix_of("ci")["job"])
+    assert {"demo", "test"} <= source
     assert "test-wheel" in wheel
     assert source & wheel == {"venv", "conda-programs"}
-    assert source | wheel == targets()
+    assert source | wheel == ci_targets()
+
+
+@pytest.mark.parametrize(("recorded", "is_compiled"), [("current\n", False), ("older\n", True), ("", True)])
+def test_ci_compiles_unless_the_same_code_has_passed(ci_targets, tmp_path, recorded, is_compiled):
+    (tmp_path / ".ci/tested-wheel.sha256").write_text(recorded)
+    assert ("test-wheel" in ci_targets()) == is_compiled
+
+
+@pytest.mark.parametrize(
+    ("path", "is_covered"),
+    [
+        ("raft/node.py", True),
+        ("raft/added.py", True),
+        ("setup.py", True),
+        ("pyproject.toml", True),
+        ("raft/invariants.py", False),
+    ],
+)
+def test_the_digest_covers_the_compiled_code(path, is_covered, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("raft").mkdir()
+    Path("raft/node.py").touch()
+    for name in ("setup.py", "pyproject.toml"):
+        shutil.copy(ROOT / name, name)
+    before, changed = compiled_digest.digest(), Path(path)
+    changed.touch()
+    text = changed.read_text()
+    changed.write_text(text.replace("mypy==", "mypy==1") if path == "pyproject.toml" else f"{text}# edited\n")
+    assert (compiled_digest.digest() != before) == is_covered
 
 
 def test_every_required_program_has_a_package():
