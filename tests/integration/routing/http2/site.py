@@ -53,12 +53,12 @@ class Site:
                 return web.Response(body=DATA[: int(count)])
             case ["status", status]:
                 return web.Response(status=int(status), headers=request.query)
-            case ["events" | "chunks" | "broken" as kind]:
+            case ["events" | "chunks" | "broken" | "stalled" as kind]:
                 content_type = "text/event-stream" if kind == "events" else "text/plain"
                 response = web.StreamResponse(headers={"Content-Type": content_type})
                 await response.prepare(request)
                 await response.write(b"data: tick\n\n" + b"\n" * int(request.query.get("padding", 0)))
-                if kind == "events":
+                if kind in ("events", "stalled"):
                     await until(lambda: request.transport is None, timeout_s=600)
                 elif kind == "broken":
                     request.transport.close()

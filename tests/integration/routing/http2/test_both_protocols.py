@@ -110,7 +110,7 @@ async def test_a_client_that_expects_100_gets_it(start, version):
     assert response.startswith(f"HTTP/{version} 100 ".encode())
 
 
-@pytest.mark.parametrize("path", ["/broken", "/events"])
+@pytest.mark.parametrize("path", ["/broken", "/stalled"])
 async def test_the_client_notices_an_incomplete_response(start, client, version, path):
     site = await start(timeouts=Timeouts(read_s=0.5))
     with pytest.raises(RequestFailed):
