@@ -187,7 +187,7 @@ demo: $(RUNTIME) ## route traffic to a service, kill the leader and lose nothing
 quick test test-unprivileged test-wheel coverage: export DEPTH ?= 0.25
 quick test test-unprivileged test-wheel coverage: export TEST_SERVERS := kvstore
 
-quick: $(LIGHT)  ## run the part of `make test` that needs only Python (about a minute)
+quick: $(LIGHT)  ## run the part of `make test` that needs only Python (under two minutes)
 	$(PYTEST) -m "not deep and not slow" $(ALL_CORES) tests/unit --ignore tests/unit/benchmarks
 
 # EXCEPT=unprivileged omits what test-unprivileged runs.

@@ -133,6 +133,7 @@ def _source_file(cls):
         return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("missing", "build", "reason"),
     [

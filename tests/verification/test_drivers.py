@@ -115,6 +115,7 @@ def run_python(*arguments, status=0):
     return result.stdout
 
 
+@pytest.mark.slow
 def test_every_driver_has_a_short_run():
     commands = subprocess.check_output(["make", "--dry-run", "verify", "chaos", "bench"], cwd=ROOT, text=True)
     drivers = set(re.findall(r" -m ((?:tests|tools|benchmarks)\b[\w.]*)", commands))

@@ -21,6 +21,7 @@ def member():
         yield running
 
 
+@pytest.mark.slow
 def test_synchronous_discovery_leaves_the_given_client_open(member):
     with member.client() as client:
         with Instances("web", endpoints=client) as web:

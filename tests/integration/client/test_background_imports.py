@@ -79,6 +79,7 @@ def store(tmp_path_factory):
         yield f"https://localhost:{member.tls_port}", str(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["arguments", pytest.param("context", marks=pytest.mark.slow)])
 def test_background_threads_import_nothing(store, how):
     command = [sys.executable, "-c", PROGRAM, how, *store]

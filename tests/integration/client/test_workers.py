@@ -92,6 +92,7 @@ def usage():
     return threading.active_count(), len(os.listdir("/dev/fd")), len(tasks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["forkserver", "spawn"])
 def test_started_objects_follow_the_store_in_a_process(client, method):
     view, web = client.view("c/").start(), Instances("web", endpoints=client).start()
@@ -113,6 +114,7 @@ async def test_open_asyncio_objects_can_be_read_in_a_pool(endpoints, client, poo
         assert await run(pool, run_next_change, own, view) == (b"5", b"6")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [read, start_and_read])
 @pytest.mark.parametrize("kind", [Client, aio.Client])
 def test_a_worker_keeps_nothing_of_finished_tasks(endpoints, client, kind, task):
@@ -139,6 +141,7 @@ def test_the_view_of_a_group_still_ignores_keys_without_a_lease(client, pool):
         assert pool.submit(list, view).result() == ["g/member"]
 
 
+@pytest.mark.slow
 def test_a_worker_has_the_last_valid_settings(client, pool):
     with client.view("c/") as view:
         settings = view.decoded(Settings)
@@ -149,6 +152,7 @@ def test_a_worker_has_the_last_valid_settings(client, pool):
         assert pool.submit(settings.get).result() == Settings(5)
 
 
+@pytest.mark.slow
 def test_a_worker_has_the_last_known_state_during_an_outage(pool):
     with running_cluster(size=1) as cluster, Client(cluster.endpoints, timeout_s=2) as client:
         client.put("c/size", "5")

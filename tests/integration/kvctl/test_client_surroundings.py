@@ -22,6 +22,7 @@ def test_the_fixture_recovers_from_the_previous_test(kvstore_member, ending):
         getattr(kvstore_member, ending)()
 
 
+@pytest.mark.slow
 def test_the_event_loop_may_deliver_a_bytearray(kvstore_member, monkeypatch):
     """The event loop of Python 3.11 on Windows delivers received data as a bytearray."""
     receive = socket.socket.recv

@@ -104,6 +104,7 @@ async def until_state(env, state):
     await until(has_state, f"the state {state}")
 
 
+@pytest.mark.slow
 async def test_instance_that_is_not_ready_is_shown_with_the_reason(env, tmp_path):
     marker = tmp_path / "ready"
     words = ["announce", env.service, "--address=:1", f"--check=file:{marker}", *FAST_CHECK_FLAGS]

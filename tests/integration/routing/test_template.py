@@ -65,6 +65,7 @@ async def test_temporary_copy_is_checked_before_the_file_is_replaced(env, start_
     assert output.stat().st_mode & 0o777 == 0o640
 
 
+@pytest.mark.slow
 async def test_two_services_and_keys_are_in_one_file(env, start_router, output):
     text = (
         "{{ instances | length }} {{ draining | length }}"

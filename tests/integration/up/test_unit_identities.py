@@ -86,6 +86,7 @@ async def cluster_of(client):
     return "up" if (await client.get(f"{SERVICES}cluster")).kvs else "standalone"
 
 
+@pytest.mark.slow
 async def test_an_identity_has_only_the_permissions_of_its_job(host, mirrors):
     publish(host.directory)
     allowed = set()

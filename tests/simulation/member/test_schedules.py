@@ -6,6 +6,7 @@ from tests.simulation.member.schedule import run_schedule
 from tests.support.depth import scaled
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, scaled(8) + 1))
 def test_schedule(seed):
     outcome = run_schedule(seed)

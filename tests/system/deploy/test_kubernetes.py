@@ -29,6 +29,7 @@ def objects(text):
     return [document for document in yaml.safe_load_all(text) if document]
 
 
+@pytest.mark.slow
 def test_kubernetes_accepts_every_object():
     import kubernetes_validate
 

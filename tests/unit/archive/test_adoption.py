@@ -54,6 +54,7 @@ def contents(directory):
     return state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(8)))
 def test_same_state_as_through_a_snapshot(world, seed):
     rng, cluster = random.Random(seed), world.start()

@@ -142,6 +142,7 @@ def test_a_state_that_changed_outside_the_log_gets_a_base_snapshot(world):
     assert restored_state(Moment(world.archive(), position=before)) == cluster.states[before.last]
 
 
+@pytest.mark.slow
 def test_a_replay_frees_compacted_versions(world):
     cluster = world.start()
     cluster.settle()

@@ -36,6 +36,7 @@ def elect_and_write(cluster, **changes):
     return cluster.history
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [(), (KEY,)], ids=["plaintext", "encrypted"])
 @pytest.mark.parametrize("is_trimmed", [False, True], ids=["whole log", "trimmed log"])
 def test_ids_survive_a_rolling_upgrade_and_the_deletion_of_their_directories(world, keys, is_trimmed):

@@ -205,6 +205,7 @@ def test_no_part_of_a_secret_is_shown(form):
             assert not any(word in redacted_url for word in words), redacted_url
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -110,6 +110,7 @@ async def test_users_that_cannot_be_read_are_not_assumed_equal():
         await live.compare_auth(store, store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("reordered", [0.0, 0.1, 0.5, 1.0])
 async def test_few_requests_are_wasted_on_a_target_that_reorders_them(seed, reordered):

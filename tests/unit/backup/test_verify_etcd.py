@@ -62,6 +62,7 @@ def with_fields(kind, value, **fields):
     return message.SerializeToString()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(5)))
 def test_a_version_matters_exactly_if_a_client_can_read_it(log, tmp_path, seed):
     random, machine = Random(seed), log.machine

@@ -147,6 +147,7 @@ def test_a_host_is_plain_only_if_all_its_services_and_instances_agree():
     assert hosts.update(routes, {"plain": [secure]}, {"plain"}) and "nas.lan" not in hosts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_patches_keep_a_saved_snapshot_up_to_date(seed):
     history, saved = History(seed), {}

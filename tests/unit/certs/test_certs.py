@@ -289,6 +289,7 @@ def test_a_revocation_covers_exactly_the_earlier_certificates(seed):
         ] == revoked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chain", ["issuing.crt root.crt", "root.crt issuing.crt", "issuing.crt"])
 def test_an_intermediate_ca_is_not_a_rotation(chain):
     shutil.rmtree("certs")

@@ -94,6 +94,7 @@ def test_every_command_under_every_fault(faults, tmp_path, monkeypatch):
     assert not failures, "\n".join(failures)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sample(list(LONG_RUNNING), 2))
 def test_long_running_command_warns_and_exits_cleanly(name, tmp_path):
     (tmp_path / "template").touch()

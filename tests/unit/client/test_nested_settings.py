@@ -156,6 +156,7 @@ def test_qualifiers_of_a_typed_dict_apply_in_postponed_annotations():
         construct(Settings, {"port": b"1"})
 
 
+@pytest.mark.slow
 def test_generated_classes_are_built_as_their_constructors_build_them():
     computed_settings.check(scaled(60), [computed_settings.dataclass, computed_settings.attrs_class])
 

@@ -301,6 +301,7 @@ async def test_malformed_json(gateway):
     await (await gateway.stream()).until("cancelled")
 
 
+@pytest.mark.slow
 async def test_stream_waits_for_a_slow_client(gateway):
     response_task = asyncio.create_task(gateway.session.post(gateway.url + "/v3/watch", data=b"{}"))
     stream = await gateway.stream()

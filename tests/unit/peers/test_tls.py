@@ -171,6 +171,7 @@ async def test_self_signed_certificates(tmp_path):
         await two.until(lambda: len(two.messages) == 1)
 
 
+@pytest.mark.slow
 async def test_snapshot_transfer(authority, pair, tmp_path):
     reloader = CertificateReloader(
         TlsSettings("peer", str(pair.cert), str(pair.key), trusted_ca_file=str(authority.cert))

@@ -160,6 +160,7 @@ def test_isolated_node_with_a_higher_term_rejoins():
     assert cluster.nodes[leaders[0]].term >= 7
 
 
+@pytest.mark.slow
 def test_proposals_are_refused_above_the_uncommitted_limit():
     """Row 20 of tests/simulation/mutants/FOUND.md."""
     cluster = led_cluster(3)

@@ -38,6 +38,7 @@ async def announce(programs, *words, wrapper=(), **variables):
     return await programs.start("a", [*wrapper, *ANNOUNCE, *words], {"PYTHONUNBUFFERED": "1", **variables})
 
 
+@pytest.mark.slow
 async def test_nohup_applies_to_the_command(programs):
     """nohup(1) makes a command ignore SIGHUP."""
     nohup = shutil.which("nohup")
@@ -124,6 +125,7 @@ async def test_a_command_that_exits_successfully_gets_a_hint_about_daemonizing(s
     assert ("start it in the foreground" in await shutdown.reason) == is_hinted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "status", "text", "is_warning"),
     [

@@ -38,6 +38,7 @@ async def test_registration_restarts_after_an_unexpected_exception():
     task.cancel()
 
 
+@pytest.mark.slow
 async def test_instance_stays_announced_while_a_login_waits_for_20_s(monkeypatch):
     """The wait is simulated: each login uses up its timeout immediately, until 20 s have been used."""
     instance, leases, logins = Instance("web", "a", "10.0.0.1:80"), [], []

@@ -99,6 +99,7 @@ def test_a_slow_leader_hands_over_to_the_quickest_member(member, slow):
     assert len(member.transfers) == member.slow_leader.transfers == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "phases",
     [

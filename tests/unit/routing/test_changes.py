@@ -72,6 +72,7 @@ def change_directory(rng, directory):
     return {service}
 
 
+@pytest.mark.slow
 @seeded
 async def test_the_followed_table_equals_a_rebuilt_table(seed):
     rng, stored, tables, history = random.Random(seed), {}, [], []

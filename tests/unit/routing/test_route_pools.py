@@ -159,6 +159,7 @@ def test_a_pool_precedes_its_route_and_outlives_it(monkeypatch):
     assert pool_name("shop", path) not in passed[-1].pools
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(3)))
 def test_dns_gives_a_candidate_one_resolvable_target_on_all_routes(seed):
     zone = DirectoryZone("kv", ttl_s=0, random=random.Random(seed))

@@ -96,6 +96,7 @@ async def test_state_equals_that_of_a_member_that_was_not_defragmented(member, t
     reference.machine.abandon()
 
 
+@pytest.mark.slow
 async def test_partly_empty_pages_are_packed(member):
     keys = [b"%06d" % number for number in range(6_000)]
     for key in keys:

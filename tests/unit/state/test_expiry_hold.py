@@ -68,6 +68,7 @@ def test_two_dead_hosts_or_a_minority_leave_after_the_ttl(host_count, dead_count
     assert fleet.lessor.instance_count == 5 * (host_count - dead_count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_s", [0.0, 7.0, 60.0])
 @pytest.mark.parametrize(("host_count", "dead_count"), [(3, 3), (5, 3), (20, 11)])
 def test_mass_silence_holds_instances_up_to_the_bound(host_count, dead_count, max_s):
@@ -130,6 +131,7 @@ def test_sessions_of_an_older_member_count_as_one_host():
     assert fleet.removals() == {2.0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("address", ["10.0.0.{}", "10.0.0.1"], ids=["direct", "behind one address"])
 @pytest.mark.parametrize("reconnects", [False, True])
 def test_the_tail_of_a_wave_is_held(address, reconnects):

@@ -75,6 +75,7 @@ def log_of(data):
     return {path.name: path.read_text() for path in (data / layout.LOG_IN_DATA).glob("*.wal")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("own_key", ["", "ab" * 32])
 def test_only_the_copies_are_deleted_even_after_a_kill(stored, tmp_path, own_key):
     original, secret = stored[1], stored[1].secret()

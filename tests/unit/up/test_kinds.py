@@ -109,6 +109,7 @@ def test_a_restart_with_the_old_token_does_not_undo_a_removal(stored, members, j
     assert len(joins) == 1 and files.read("join.json")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_expired", [False, True])
 def test_a_token_of_a_later_generation_stops_the_old_member(stored, members, joins, has_expired):
     files, seeds = HostDirectory(stored / "host2").files, ("https://10.77.0.9:2379",)

@@ -14,6 +14,7 @@ from tests.unit.wal.reference_run import DIRECTORY, Model, batch_of, execute, ne
 from tests.unit.wal.simulated_disk import SimulatedDisk
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, scaled(1) + 1))
 def test_power_cut_at_every_step_of_a_run(seed):
     outcome = cut_everywhere(seed)

@@ -134,6 +134,7 @@ def test_a_large_header_block_and_a_large_header_list(peer):
     assert fault.value.code == h2.ENHANCE_YOUR_CALM
 
 
+@pytest.mark.slow
 def test_header_blocks_with_many_fields_are_limited(peer):
     """A field may take one byte in the block, and decoding thousands of them takes milliseconds."""
     header_block = peer.head(HOLD) + b"\x82" * 1_000  # 0x82 is ":method: GET"
@@ -283,6 +284,7 @@ def test_settings_frame_visits_the_streams_once(peer):
     assert lines_executed(lambda p: p.send(h2.SETTINGS, 0, 0, changes), peer) < 20 * (2700 + 500)
 
 
+@pytest.mark.slow
 def test_changes_of_the_initial_window_are_limited(peer):
     """Each change is expensive when many streams are open, so a burst of 200 changes ends the connection."""
     for number in range(1, 20_000, 2):

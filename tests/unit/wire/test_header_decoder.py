@@ -30,6 +30,7 @@ def corrupted(random, block):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_agrees_with_the_hpack_package(seed):
     random, accepted, rejected = Random(seed), 0, 0

@@ -17,6 +17,7 @@ pytestmark = pytest.mark.usefixtures("restored")
 TIMEOUT_S = 30.0
 
 
+@pytest.mark.slow
 async def test_leader_is_preferred(cluster):
     unreachable = f"127.0.0.1:{free_ports(1)[0]}"
     async with Client([unreachable, *cluster.endpoints], shuffle=False) as client:

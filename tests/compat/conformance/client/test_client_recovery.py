@@ -121,6 +121,7 @@ def test_update_calls_its_function_in_the_calling_thread(blocking):
     assert blocking.update("key", change) == threading.current_thread().name.encode() + b"!"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "requests_per_call"), [("counter", 2), ("queue", 6), ("semaphore", 14)])
 async def test_contention_does_not_multiply_requests(client, cluster, kind, requests_per_call):
     requests, callers = [], 60
@@ -147,6 +148,7 @@ async def test_contention_does_not_multiply_requests(client, cluster, kind, requ
     assert len(requests) <= requests_per_call * callers
 
 
+@pytest.mark.slow
 def test_reader_of_a_view_sees_whole_transactions(blocking):
     def write():
         for number in range(60):

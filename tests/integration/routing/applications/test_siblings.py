@@ -45,6 +45,7 @@ async def finds_replacement(siblings):
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(4)))
 async def test_exactly_the_usable_better_instances_are_found_wherever_they_are(env, client, seed):
     random, instances = Random(seed), slow_instances(env)
@@ -126,6 +127,7 @@ async def test_flapping_instance_is_needed_once_its_replacement_fails(env, clien
         await needed
 
 
+@pytest.mark.slow
 async def test_cost_of_a_check_does_not_grow_with_the_service(env, client):
     async def sent_bytes():
         async with aiohttp.request("GET", f"http://{env.endpoint}/metrics") as response:

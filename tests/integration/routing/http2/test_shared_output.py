@@ -45,6 +45,7 @@ async def visit(site, seed, before_each_step):
             incoming.write(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_leftovers", [False, True])
 async def test_broken_sessions_do_not_affect_the_others(start, has_leftovers):
     """With `has_leftovers`, the buffer is as an error on any other path could leave it."""

@@ -100,6 +100,7 @@ async def host(tmp_path, monkeypatch):
     os.close(receiving_end)
 
 
+@pytest.mark.slow
 async def test_a_restarted_container_is_served_and_keeps_its_route_while_the_store_is_full(host, monkeypatch):
     await host.client.put(drain_key(host.instance.key), drain_value(0))
     await host.fill_store()

@@ -48,6 +48,7 @@ async def test_the_switch_waits_for_the_requests_of_every_proxy(site):
     assert await site.drain_of("old") is None
 
 
+@pytest.mark.slow
 async def test_old_is_never_drained_if_new_does_not_become_ready(site):
     await site.proxy()
     await site.announce("new", state=State.STARTING, answer="HTTP 500")
@@ -57,6 +58,7 @@ async def test_old_is_never_drained_if_new_does_not_become_ready(site):
     assert (await site.client.get("any")).revision == revision
 
 
+@pytest.mark.slow
 async def test_the_stable_period_starts_again_if_new_restarts(site):
     await site.proxy()
     await site.announce("new")
@@ -69,6 +71,7 @@ async def test_the_stable_period_starts_again_if_new_restarts(site):
     assert switch.status == 1 and await site.drain_of("old") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("event", "status"),
     [("exit", 1), ("failure", 1), ("timeout", 1), (signal.SIGINT, 130), (signal.SIGTERM, 143)],
@@ -91,6 +94,7 @@ async def test_the_drain_is_undone(site, event, status):
     assert await request == "old"
 
 
+@pytest.mark.slow
 async def test_a_second_run_takes_over_and_the_reverse_switch_rolls_back(site):
     _, url = await site.proxy()
     request = await site.hold(url)
@@ -106,6 +110,7 @@ async def test_a_second_run_takes_over_and_the_reverse_switch_rolls_back(site):
     assert await serving(site, url) == {"old"}
 
 
+@pytest.mark.slow
 async def test_an_operators_drain_is_left_alone(site):
     await site.proxy()
     await site.announce("new")
@@ -116,6 +121,7 @@ async def test_an_operators_drain_is_left_alone(site):
     assert (await site.drain_of("old"), await site.drain_of("new")) == ({}, None)
 
 
+@pytest.mark.slow
 async def test_websockets_and_event_streams_are_not_awaited_and_sessions_move(site):
     await site.change("old", sticky=True)
     _, url = await site.proxy()
@@ -127,6 +133,7 @@ async def test_websockets_and_event_streams_are_not_awaited_and_sessions_move(si
         assert await serving(site, url) == {"new"}
 
 
+@pytest.mark.slow
 async def test_the_event_stream_of_a_post_is_awaited(site):
     _, url = await site.proxy()
     async with site.http.post(f"{url}/events"):
@@ -137,6 +144,7 @@ async def test_the_event_stream_of_a_post_is_awaited(site):
     assert await switch.wait_exit() == 0
 
 
+@pytest.mark.slow
 async def test_a_frozen_proxy_is_named_and_a_killed_one_is_ignored(site):
     await site.announce("new")
     await site.proxy()
@@ -172,6 +180,7 @@ async def test_without_a_proxy_nothing_is_drained(site):
     assert status == 1 and "no proxy is connected to the store; --force" in output
 
 
+@pytest.mark.slow
 async def test_an_external_router_is_reported_before_the_drain(site, tmp_path):
     await site.announce("new")
     await site.proxy()
@@ -189,6 +198,7 @@ async def test_an_external_router_is_reported_before_the_drain(site, tmp_path):
     assert await site.drain_of("old")
 
 
+@pytest.mark.slow
 async def test_an_instance_with_keys_for_traefik_cannot_be_confirmed(site):
     await site.proxy()
     await site.announce("new")
@@ -199,6 +209,7 @@ async def test_an_instance_with_keys_for_traefik_cannot_be_confirmed(site):
     assert status == 1 and "such as Traefik; --force" in output and await site.drain_of("old") is None
 
 
+@pytest.mark.slow
 async def test_all_services_of_a_container_are_switched(site):
     await site.proxy()
     await site.withdraw("old")
@@ -211,6 +222,7 @@ async def test_all_services_of_a_container_are_switched(site):
     assert await site.drain_of("blue-web") and await site.drain_of("blue-admin")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "message"),
     [

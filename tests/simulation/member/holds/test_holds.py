@@ -9,6 +9,7 @@ LEADER_CHANGE_SEEDS = (4, 5)
 """In these schedules, the leader changes during a hold. The hosts return in the first, and are dead in the second."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, scaled(32) + 1))
 def test_holds_end_and_keep_only_instances(seed):
     outcome = run(seed)

@@ -178,6 +178,7 @@ async def test_one_export_at_a_time_and_limited_clients(tmp_path):
     assert begin(snapshots).ended is None
 
 
+@pytest.mark.slow
 async def test_full_disk_of_the_member(tmp_path):
     replica = Replica(str(tmp_path))
     replica.machine.flush()

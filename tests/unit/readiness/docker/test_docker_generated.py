@@ -156,6 +156,7 @@ class ModelledEngine:
         }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(20)))
 def test_ready_instances_are_the_serving_containers(seed):
     rng = random.Random(seed)

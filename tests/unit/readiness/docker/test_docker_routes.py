@@ -40,6 +40,7 @@ def test_services_and_their_routes(labels, expected):
     assert containers.desired()[1] == {}
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

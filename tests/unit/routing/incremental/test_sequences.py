@@ -65,6 +65,7 @@ def test_view(rng):
         }
 
 
+@pytest.mark.slow
 def test_dns_answers(rng):
     now = 0
     zone = Zone("kv.internal", ["web"], ttl_s=0, random=rng, clock=lambda: now)

@@ -61,6 +61,7 @@ def make_replica(tmp_path):
     return make
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commands", LARGE_COMMANDS.values(), ids=LARGE_COMMANDS)
 def test_a_large_command_is_invisible_until_it_is_complete(make_replica, commands):
     replica, unchanged, step_revisions = make_replica("in-pieces"), make_replica("before"), list[int]()

@@ -100,6 +100,7 @@ def test_an_entry_that_returns_all_values_copies_few_of_them(large_replica, shap
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_live", [True, False], ids=["live", "from the history"])
 @pytest.mark.parametrize(
     "operations", [list(map(put, MANY_KEYS)), [delete(b"k", b"l")]], ids=["puts", "deletion"]

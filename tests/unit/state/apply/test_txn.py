@@ -135,6 +135,7 @@ def test_ranges_are_read_later_by_the_member_that_responds(replica):
     assert keys_by_range == [[b"k", b"l"], [b"a"], [b"k", b"l"], [b"l"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("items", [1, 2, 3])
 def test_result_does_not_depend_on_the_budget_of_a_step(tmp_path, items):
     """The fast path must run all operations of either branch, or leave the transaction to the general executor."""

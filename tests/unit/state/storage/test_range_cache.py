@@ -60,6 +60,7 @@ def test_memory_is_bounded_and_the_most_recently_used_stay():
     assert [cached is not None for cached in lookups] == [False] * 16 + [True] * 3
 
 
+@pytest.mark.slow
 def test_cached_ranges_are_never_stale(tmp_path):
     """Random writes, deletes and commits between ranges that are read again and again."""
     rng = random.Random(7)

@@ -84,6 +84,7 @@ def test_the_tombstones_of_a_large_deletion_share_pages(tmp_path):
     replica.machine.abandon()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.004, 0.012, 0.03])
 def test_a_large_deletion_is_atomic_if_the_storage_process_is_killed(tmp_path, delay_s):
     replica = replica_with_keys(tmp_path, "lmdb")
