@@ -13,7 +13,11 @@ from kvstore.member.replication.reads import ReadDone
 from kvstore.member.state.auth.store import Identity
 from kvstore.rpc import StreamCall, StreamHandler, StreamOpener, UnaryCall
 
-EARLY_MESSAGES_MAX = 1000  # the most messages that a PendingStream buffers
+EARLY_BYTES_MAX = 8 << 20
+"""The memory for the messages of one PendingStream. A client that reconnects may send thousands of watches or
+renewals without waiting for a response."""
+MESSAGE_OVERHEAD_BYTES = 64
+"""The bytes that Python needs for a buffered message in addition to its size."""
 S = TypeVar("S")
 NEEDS_NO_LEADER = frozenset(
     (
@@ -133,12 +137,13 @@ class GuardedStream(StreamWrapper):
 
 class PendingStream(StreamWrapper):
     """Buffers the messages of a stream until wait() reports that this member has caught up. A stream waits for
-    the log entry that granted its token, for an election, or for a new member to receive the cluster's data."""
+    the log entry that granted its token, for an election, or for a starting member to have the cluster's data."""
 
     def __init__(self, wait: Callable[[ReadDone], None], call: StreamCall, opener: StreamOpener) -> None:
         super().__init__(call)
         self._opener = opener
         self._buffered: list[bytes] = []
+        self._buffered_bytes = 0
         wait(self._caught_up)
 
     def _caught_up(self, problem: errors.StoreError | None) -> None:
@@ -165,5 +170,7 @@ class PendingStream(StreamWrapper):
 
     def _limit_buffer(self, added_bytes: int) -> None:
         """Fails the stream if there is no room for the message that was just buffered."""
-        if len(self._buffered) > EARLY_MESSAGES_MAX:
+        self._buffered_bytes += added_bytes + MESSAGE_OVERHEAD_BYTES
+        if self._buffered_bytes > EARLY_BYTES_MAX:
+            self._buffered.clear()
             self.fail(errors.TooManyRequests())
