@@ -11,8 +11,9 @@ from tests.compat.differential.compare import Server
 from tests.compat.differential.programs import LEASES, Side, run_etcdctl, run_ours, side
 from tests.compat.differential.strategies import Call
 from tools.launcher.calls import Calls
-from tools.launcher.cluster import running_cluster
+from tools.launcher.cluster import READY_MESSAGE, running_cluster
 from tools.launcher.programs import require_program
+from tools.launcher.waiting import wait_for
 
 RELEASES = ["3.5", pytest.param("3.4", marks=pytest.mark.deep)]
 COMMANDS = [  # A tuple is (command, stdin). The leases 7b and 2ee6 exist.
@@ -121,6 +122,8 @@ def test_kvctl_prints_the_same_with_an_alarm(sides):
 def test_etcdctl_works_with_three_kvstore_members(release):
     program = require_program("etcdctl") if release == "3.4" else ""
     with running_cluster(size=3) as cluster:
+        # A member serves reads a moment before it has published its name, and until then etcdctl logs a retry.
+        wait_for(lambda: all(member.has_logged(READY_MESSAGE) for member in cluster.members), "ready members")
         all_members = Side(",".join(cluster.endpoints), (), b"\0none")
 
         def lines(words):
