@@ -31,14 +31,15 @@ async def measure(bench):
     for server in bench.alternate():
         first_s, later_s = [], []
         # A lease has only one first renewal, so a longer run needs further clusters.
-        while not bench.is_long_enough(min(sum(first_s), sum(later_s))):
+        while not bench.is_long_enough(sum(first_s)):
             async with bench.separate_cluster(server) as cluster:
                 leader = await leader_of(cluster)
                 with contextlib.closing(await RawConnection.connect(leader.endpoint)) as connection:
                     await grant_leases([connection], first, count, TTL_S)
                     await asyncio.sleep(AGING_S)
-                    for times_s in (first_s, later_s):
-                        times_s.append(await renew_all(connection, first, count))
+                    first_s.append(await renew_all(connection, first, count))
+                    while sum(later_s) < sum(first_s):
+                        later_s.append(await renew_all(connection, first, count))
         first_rates[server].append(count / fmean(first_s))
         later_rates[server].append(count / fmean(later_s))
     name = f"renewals of {count:,} leases on one stream"
