@@ -81,9 +81,9 @@ class Figure:
             return ""
         if self.spread is None:
             return f"{_times(self.ratio)} x"
-        lowest, highest = self.spread
-        verdict = ", inconclusive" if lowest <= 1 <= highest else ""
-        return f"{_times(self.ratio)} x ({_times(lowest)}–{_times(highest)}{verdict})"
+        lowest, highest = map(_times, self.spread)  # the verdict must agree with the rounded range
+        verdict = ", inconclusive" if float(lowest) <= 1 <= float(highest) else ""
+        return f"{_times(self.ratio)} x ({lowest}–{highest}{verdict})"
 
     def target_text(self):
         sign = "≥" if self.more_is_better else "≤"

@@ -34,6 +34,7 @@ def test_a_ratio_is_omitted_near_zero_and_is_inconclusive_around_one():
 
     assert text([1.9, 2.0], [0.001, 0.002]) == ""
     assert text([9, 13], [10, 10]) == "1.10 x (0.90–1.30, inconclusive)"
+    assert text([8, 9.97], [10, 10]) == "0.90 x (0.80–1.00, inconclusive)"
     assert text([11, 13], [10, 10]) == "1.20 x (1.10–1.30)"
 
 
