@@ -54,8 +54,8 @@ CASES = {
     "kubernetes": Case("CPU time for the requests of a Kubernetes control plane", kubernetes.measure, BOTH),
     "watches": Case("watches during a deployment and after a restart", watches.measure, COMPILED_ONLY),
     "requests": Case("puts, gets, transactions and watches on one host", common_requests.one_host, BOTH),
-    "leases": Case("first and later renewals of many leases", leases.measure, BOTH),
     "tls": Case("puts and gets with client and peer TLS", common_requests.with_tls, BOTH),
+    "leases": Case("first and later renewals of many leases", leases.measure, BOTH),
     "hosts": Case(
         "puts and failover on emulated hosts; needs root", common_requests.emulated_hosts, COMPILED_ONLY
     ),

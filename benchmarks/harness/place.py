@@ -3,6 +3,7 @@
 import atexit
 import contextlib
 import itertools
+import subprocess
 import sys
 import tempfile
 from array import array
@@ -11,6 +12,7 @@ from pathlib import Path
 
 from tools.launcher.cluster import Cluster, new_cluster, new_member
 from tools.launcher.hosts import Host, address, make_bridge, run_shell
+from tools.launcher.ports import free_ports
 
 CGROUPS, MEMORY = Path("/mnt"), Path("/dev/shm")
 """These mounts are private, because the benchmark has its own mount namespace."""
@@ -22,6 +24,7 @@ SYNCS = "fsync,fdatasync,msync,pwritev2"
 """The system calls that wait for the disk. kvstore calls pwritev2 only with RWF_DSYNC."""
 STRACE_US = 50
 """The overhead of strace for each of these calls, in microseconds."""
+HTTP_URLS_FLAG = "--listen-client-http-urls"
 
 
 _numbers = itertools.count(2)  # the numbers of the emulated hosts; the clients have number 1
@@ -52,10 +55,24 @@ def _member_options(server, flags, scheme):
     return {"server": server, "flags": [*tls, *flags], "scheme": scheme, "client_scheme": scheme}
 
 
+def _move_http_to_separate_port(member):
+    """Makes a member serve only gRPC on its TLS port, as etcd recommends for production. Otherwise etcd passes gRPC
+    through Go's HTTP server, which is much slower. An etcd release that lacks the flag keeps its single port."""
+    usage = subprocess.run([*member.program, "--help"], capture_output=True, text=True, check=False)
+    if HTTP_URLS_FLAG in usage.stdout + usage.stderr:
+        member.command = [*member.command, f"{HTTP_URLS_FLAG}=https://127.0.0.1:{free_ports(1)[0]}"]
+    else:
+        print(f"warning: {member.program[0]} lacks {HTTP_URLS_FLAG}, and is slower with TLS", file=sys.stderr)
+
+
 class Loopback:
     async def start(self, server, folder, programs, count, flags, scheme):
         """Starts members, and returns when all serve. They stop when `programs` is closed."""
-        return await new_cluster(folder, count, **_member_options(server, flags, scheme)).start(programs)
+        cluster = new_cluster(folder, count, **_member_options(server, flags, scheme))
+        if scheme == "https":
+            for member in cluster.members:
+                _move_http_to_separate_port(member)
+        return await cluster.start(programs)
 
     def share_of_cpu(self, name):
         """Returns an empty command prefix, because CPU time is not limited on loopback."""
