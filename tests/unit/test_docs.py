@@ -26,6 +26,7 @@ FLAGS_OF_OTHER_PROGRAMS = {
     "--build": "the fleet benchmarks'",
     "--commit": "the operations walk's",
     "--enable-optimizations": "CPython's",
+    "--etcd": "the benchmarks'",
     "--events": "the fleet benchmarks'",
     "--health-retries": "Docker's",
     "--internal": "Docker's",
