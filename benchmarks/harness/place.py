@@ -10,9 +10,10 @@ from array import array
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tools.launcher.cluster import Cluster, new_cluster, new_member
+from tools.launcher.cluster import Cluster, new_member
 from tools.launcher.hosts import Host, address, make_bridge, run_shell
 from tools.launcher.ports import free_ports
+from tools.launcher.programs import program_path
 
 CGROUPS, MEMORY = Path("/mnt"), Path("/dev/shm")
 """These mounts are private, because the benchmark has its own mount namespace."""
@@ -49,30 +50,38 @@ def _remove(group):
         group.rmdir()
 
 
-def _member_options(server, flags, scheme):
-    """Returns arguments for new_member(). With https, clients and peers use self-signed certificates."""
-    tls = ["--auto-tls", "--peer-auto-tls"] if scheme == "https" else []
-    return {"server": server, "flags": [*tls, *flags], "scheme": scheme, "client_scheme": scheme}
+def has_http_urls_flag(server):
+    """Returns whether a server can serve HTTP and gRPC on separate ports. Raises MissingRequirement."""
+    usage = subprocess.run([program_path(server), "--help"], capture_output=True, text=True, check=False)
+    return HTTP_URLS_FLAG in usage.stdout + usage.stderr
 
 
-def _move_http_to_separate_port(member):
-    """Makes a member serve only gRPC on its TLS port, as etcd recommends for production. Otherwise etcd passes gRPC
-    through Go's HTTP server, which is much slower. An etcd release that lacks the flag keeps its single port."""
-    usage = subprocess.run([*member.program, "--help"], capture_output=True, text=True, check=False)
-    if HTTP_URLS_FLAG in usage.stdout + usage.stderr:
-        member.command = [*member.command, f"{HTTP_URLS_FLAG}=https://127.0.0.1:{free_ports(1)[0]}"]
-    else:
-        print(f"warning: {member.program[0]} lacks {HTTP_URLS_FLAG}, and is slower with TLS", file=sys.stderr)
+def _new_member(name, folder, server, flags, scheme, host="127.0.0.1", peer_host="127.0.0.1"):
+    """Returns a member that is not started yet. With https, clients and peers use self-signed certificates."""
+    if scheme == "https":
+        flags = ["--auto-tls", "--peer-auto-tls", *flags]
+        # On a shared TLS port, etcd passes gRPC through Go's HTTP server, which is much slower.
+        if has_http_urls_flag(server):
+            flags.append(f"{HTTP_URLS_FLAG}=https://{host}:{free_ports(1)[0]}")
+        else:
+            print(f"warning: {server} lacks {HTTP_URLS_FLAG}, and is slower with TLS", file=sys.stderr)
+    return new_member(
+        name,
+        folder,
+        flags,
+        server=server,
+        scheme=scheme,
+        client_scheme=scheme,
+        host=host,
+        peer_host=peer_host,
+    )
 
 
 class Loopback:
     async def start(self, server, folder, programs, count, flags, scheme):
         """Starts members, and returns when all serve. They stop when `programs` is closed."""
-        cluster = new_cluster(folder, count, **_member_options(server, flags, scheme))
-        if scheme == "https":
-            for member in cluster.members:
-                _move_http_to_separate_port(member)
-        return await cluster.start(programs)
+        members = [_new_member(f"m{number + 1}", folder, server, flags, scheme) for number in range(count)]
+        return await Cluster(members).start(programs)
 
     def share_of_cpu(self, name):
         """Returns an empty command prefix, because CPU time is not limited on loopback."""
@@ -104,9 +113,9 @@ class Machines:
             peer_hosts = await self._connect(hosts, programs)
         disk = folder if self.sync_ms is None else MEMORY / folder.name
         disk.mkdir(exist_ok=True)
-        members, options = [], _member_options(server, flags, scheme)
+        members = []
         for host, peer_host in zip(hosts, peer_hosts, strict=True):
-            member = new_member(host.name, disk, host=host.address, peer_host=peer_host, **options)
+            member = _new_member(host.name, disk, server, flags, scheme, host.address, peer_host)
             member.program = [*self._command_prefix(host), *member.program]
             member.log_path = folder / member.log_path.name  # the log must not share the measured disk
             members.append(member)
