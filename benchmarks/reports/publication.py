@@ -1,7 +1,7 @@
 """Runs every published case on both builds, and writes the results to the manual.
 
-The page shows exactly one run. It is written only if every case has succeeded, so figures of different days or
-versions never appear together.
+The page is written only if every case has succeeded. A resumed run reuses the finished cases without checking their
+age, so resume only with the same build and host.
 """
 
 import datetime
@@ -14,6 +14,7 @@ import sys
 from html import escape
 from pathlib import Path
 
+from benchmarks.harness.place import HTTP_URLS_FLAG, has_http_urls_flag
 from benchmarks.reports.figures import KVSTORE, Figure
 from benchmarks.reports.report import COMPILED, SERVERS, UNCOMPILED, machine
 from kvstore.version import VERSION
@@ -49,8 +50,7 @@ def publish(builds_by_case, etcd, turns, resume):
             f"nothing was published, because of {', '.join(failed)}; continue with --resume", file=sys.stderr
         )
         return 1
-    version = subprocess.check_output([etcd, "--version"], text=True).split()[2]
-    method = f"Measured on {datetime.date.today()} with kvstore {VERSION} and etcd {version}, on {machine()}."
+    method = describe_method(etcd)
     record = {"method": method} | {
         build: [figure.to_json() for figure in figures[build]] for build in figures
     }
@@ -58,6 +58,15 @@ def publish(builds_by_case, etcd, turns, resume):
     rewrite(PAGE, f"{table(figures[COMPILED], figures[UNCOMPILED])}\n\n{method}")
     CHART.write_text(chart([figure for figure in figures[COMPILED] if figure.name.startswith(CHARTED)]))
     return 0
+
+
+def describe_method(etcd):
+    """Returns the text below the table, which names the date, the versions and the host."""
+    version = subprocess.check_output([etcd, "--version"], text=True).split()[2]
+    method = f"Measured on {datetime.date.today()} with kvstore {VERSION} and etcd {version}, on {machine()}."
+    if not has_http_urls_flag(etcd):
+        method += f" This etcd release lacks `{HTTP_URLS_FLAG}`, so the TLS rows overstate kvstore's lead."
+    return method
 
 
 def table(compiled, uncompiled):

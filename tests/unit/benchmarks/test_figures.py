@@ -63,6 +63,16 @@ def test_the_table_shows_both_builds_and_keeps_a_group_together():
     ]
 
 
+@pytest.mark.parametrize(("flag", "has_caveat"), [("--listen-client-http-urls", False), ("", True)])
+def test_the_method_says_if_etcd_had_to_share_its_tls_port(tmp_path, flag, has_caveat):
+    etcd = tmp_path / "etcd"
+    etcd.write_text(f"#!/bin/sh\necho etcd Version: 3.5.0 {flag}\n")
+    etcd.chmod(0o755)
+    method = publication.describe_method(str(etcd))
+    assert "and etcd 3.5.0," in method
+    assert ("the TLS rows overstate" in method) == has_caveat
+
+
 def test_the_bars_of_the_chart_are_proportional():
     bars = ElementTree.fromstring(publication.chart([LATENCY])).findall("{*}rect")[1:]
     assert [bar.get("width") for bar in bars] == ["190", "380"]
