@@ -190,7 +190,8 @@ quick test test-unprivileged test-wheel coverage: export TEST_SERVERS := kvstore
 quick: $(LIGHT)  ## run the part of `make test` that needs only Python (under two minutes)
 	$(PYTEST) -m "not deep and not slow" $(ALL_CORES) tests/unit --ignore tests/unit/benchmarks
 
-# EXCEPT=unprivileged omits what test-unprivileged runs.
+# EXCEPT lists markers to omit: `unprivileged` for what test-unprivileged runs, and `slow_on_wheel` for the slow tests
+# that test-wheel runs.
 test: $(STAMP)   ## run the unit tests, the main path of each feature and a short simulation; SLOW=1 adds the rest of CI's tests, TESTS=… selects some
 	$(if $(TESTS),,PYTHONHASHSEED=1 $(RUN) -m tests.verification simulation --seeds $(or $(SEEDS),300))
 	$(PYTEST) -m "not deep$(if $(SLOW),, and not slow)$(EXCEPT:%= and not %)" \
@@ -224,12 +225,10 @@ $(INSTALLED)/.built: $(STAMP) setup.py $(shell git ls-files kvstore raft)
 test-install: $(LIGHT) ## check that `pip install git+URL` works in a clean environment without a compiler
 	$(RUN) -m tests.system.installed
 
-# The record describes the copy that was compiled, because the checkout may have been edited since.
-test-wheel: $(INSTALLED)/.built ## test the compiled wheel that `pip install .` builds, and record that for CI; TESTS=… selects tests
+test-wheel: $(INSTALLED)/.built ## test the compiled wheel that `pip install .` builds; TESTS=… selects tests
 	$(RUN) -m tests.system.installed $(INSTALLED)/dist/*.whl
 	$(RUN) -m tests.system.with_wheel $(INSTALLED)/dist/*.whl pytest $(WAITING_TESTS) \
 		$(or $(TESTS),@tests/on_wheel.txt -m "not deep")
-	$(if $(TESTS),,cd $(INSTALLED) && $(CURDIR)/$(BIN)/python -m tools.compiled_digest >$(CURDIR)/.ci/tested-wheel.sha256)
 
 fix: $(STAMP)    ## apply formatting and safe lint fixes
 	$(BIN)/ruff format .

@@ -109,6 +109,10 @@ SOURCE_ONLY = {
     ),
 }
 """The directories, files and test functions that are skipped on the compiled build, by reason."""
+ON_WHEEL = [
+    name.removeprefix("tests/") for name in Path(__file__).with_name("on_wheel.txt").read_text().split()
+]
+"""The directories that `make test-wheel` runs."""
 
 
 @functools.cache
@@ -127,6 +131,9 @@ def is_listed(item, names):
 def pytest_configure(config):
     # On Python 3.14, the gc.freeze() below makes Hypothesis warn that nothing refers to its own random generator.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
+    config.addinivalue_line(
+        "markers", "slow_on_wheel: a slow test that `make test-wheel` runs; added automatically"
+    )
 
 
 @pytest.hookimpl(wrapper=True)
@@ -149,6 +156,8 @@ def pytest_collection_modifyitems(items):
             item.add_marker(pytest.mark.skip(reason=f"cannot run on the compiled build: {reasons[0]}"))
         if is_listed(item, ["unit"]) and not item.get_closest_marker("root"):
             item.add_marker("unprivileged")
+        if item.get_closest_marker("slow") and is_listed(item, ON_WHEEL) and not reasons:
+            item.add_marker("slow_on_wheel")
 
 
 @pytest.hookimpl(wrapper=True)

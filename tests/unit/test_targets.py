@@ -4,7 +4,6 @@ import logging
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,7 +13,6 @@ import yaml
 
 from tests.support import pages, skips
 from tests.support.programs import run_kvctl
-from tools import compiled_digest
 from tools.launcher.programs import VENV_PROGRAMS, MissingRequirement, debian_packages
 
 ROOT = Path(__file__).parents[2]
@@ -61,7 +59,6 @@ def ci_targets(tmp_path):
     stubs = {
         "tools/install-packages": "#!/bin/sh\n",
         "bin/make": '#!/bin/sh\nprintf "%s\\n" "$@" >&2\n',
-        ".venv/bin/python": "#!/bin/sh\necho current\n",  # prints the digest of the compiled code
     }
     for name, text in {**stubs, ".ci/run": (ROOT / ".ci/run").read_text()}.items():
         (tmp_path / name).parent.mkdir(parents=True)
@@ -86,33 +83,12 @@ def test_the_ci_jobs_share_only_the_environment_and_together_run_everything(ci_t
     assert source | wheel == ci_targets()
 
 
-@pytest.mark.parametrize(("recorded", "is_compiled"), [("current\n", False), ("older\n", True), ("", True)])
-def test_ci_compiles_unless_the_same_code_has_passed(ci_targets, tmp_path, recorded, is_compiled):
-    (tmp_path / ".ci/tested-wheel.sha256").write_text(recorded)
-    assert ("test-wheel" in ci_targets()) == is_compiled
-
-
-@pytest.mark.parametrize(
-    ("path", "is_covered"),
-    [
-        ("raft/node.py", True),
-        ("raft/added.py", True),
-        ("setup.py", True),
-        ("pyproject.toml", True),
-        ("raft/invariants.py", False),
-    ],
-)
-def test_the_digest_covers_the_compiled_code(path, is_covered, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    Path("raft").mkdir()
-    Path("raft/node.py").touch()
-    for name in ("setup.py", "pyproject.toml"):
-        shutil.copy(ROOT / name, name)
-    before, changed = compiled_digest.digest(), Path(path)
-    changed.touch()
-    text = changed.read_text()
-    changed.write_text(text.replace("mypy==", "mypy==1") if path == "pyproject.toml" else f"{text}# edited\n")
-    assert (compiled_digest.digest() != before) == is_covered
+def test_the_long_check_of_the_compiled_build_includes_the_tests_of_the_wheel():
+    commands = subprocess.check_output(["make", "--dry-run", "verify-compiled"], cwd=ROOT, text=True)
+    arguments = shlex.split(commands.replace("\\\n", " ").rpartition(" pytest ")[2])
+    assert "-m" not in arguments
+    directories = map(Path, (ROOT / "tests/on_wheel.txt").read_text().split())
+    assert [path for path in directories if {path, *path.parents}.isdisjoint(map(Path, arguments))] == []
 
 
 def test_every_required_program_has_a_package():
