@@ -228,6 +228,10 @@ class Connection(asyncio.BufferedProtocol):
         """Returns whether written data is still in this process, or is making progress from the kernel to the peer."""
         return self.unsent_bytes() > 0 or 0 <= self.stalled_s() < ACKNOWLEDGMENT_S
 
+    def is_broken(self) -> bool:
+        """Returns whether the connection was closed or reset. A peer that has only stopped sending can still read."""
+        return self._is_lost or self._error is not None
+
     def is_writable(self) -> bool:
         """Returns whether drain() would return without waiting."""
         return self._writable.is_set()

@@ -1,6 +1,7 @@
 """A request reaches applications at most twice, and an event stream outlasts the timeout."""
 
 import asyncio
+import contextlib
 import socket
 
 import aiohttp
@@ -97,6 +98,32 @@ async def test_a_stop_behind_an_unknown_forwarder_counts_as_one_delivery():
         assert [await status_of(local, "/fatal") for _ in range(2)] == [200, 200]
         assert len(forwarded.deliveries) == 1
     forwarded.server.close()
+
+
+async def test_concurrent_requests_survive_an_exit_that_closes_the_port_last():
+    """Each request breaks twice and then tests the port, so the tasks handle their failures at the same time."""
+    count, writers, is_exiting = 10, set(), False
+
+    async def serve(reader, writer):
+        writers.add(writer)
+        with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+            while b"/slow" not in await read_head(reader):
+                await until(lambda: len(writers) >= count)
+                writer.write(OK)
+            await until(lambda: is_exiting)
+
+    async with local_proxy(serve, name_responder("b"), hold_s=60.0) as local:
+        successor = local.instances["b"].address
+        local.withdraw("b")
+        assert await asyncio.gather(*(status_of(local, "/") for _ in range(count))) == [204] * count
+        requests = asyncio.gather(*(status_of(local, "/slow") for _ in range(count)))
+        await until(lambda: local.proxy.upstreams[0].in_flight_count == count)
+        local.announce("b", successor)
+        is_exiting = True
+        await until(lambda: len(writers) == 3 * count)  # pooled, new and testing
+        for writer in writers:
+            writer.close()
+        assert await requests == [200] * count
 
 
 class QuietStream:
