@@ -2,7 +2,9 @@
 
 import contextlib
 import itertools
+import os
 import signal
+import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +22,7 @@ from tools.launcher.waiting import wait_for
 
 RELEASES = {"0.1.0": "59827af6", "0.5.0": "60ddc0de", "0.6.0": "a7f2c0cd"}
 """The commits of the first release, and of the last two."""
+*EARLIER_RELEASES, LAST_RELEASE = RELEASES
 HOSTS = {"n1": "127.0.0.1", "n2": "127.0.0.2", "n3": "127.0.0.3"}
 REQUESTS_PER_STEP = 100
 """The number of requests that every client completes before the first restart, and after each restart."""
@@ -117,6 +120,10 @@ class Deployment:
         return process
 
 
+def has_commit(commit):
+    return subprocess.run(["git", "cat-file", "-e", commit], cwd=ROOT, check=False).returncode == 0
+
+
 def version_of(member):
     """Returns the version that a member logged at its last start."""
     [version] = {
@@ -127,10 +134,14 @@ def version_of(member):
     return version
 
 
-@pytest.mark.deep  # needs the git history
+@pytest.mark.slow
 @pytest.mark.timeout(400)  # On a busy host, it takes longer than the default limit.
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(
+    "release", [*(pytest.param(name, marks=pytest.mark.deep) for name in EARLIER_RELEASES), LAST_RELEASE]
+)
 def test_a_rolling_upgrade_loses_no_write_and_fails_no_request(release, tmp_path):
+    if not os.environ.get("REQUIRE_ALL") and not has_commit(RELEASES[release]):
+        pytest.skip("this checkout lacks the git history, from which earlier releases are installed")
     old = Installation(export(RELEASES[release], tmp_path / "release"), tmp_path)
     new = Installation(ROOT, tmp_path)
     acknowledged = {}

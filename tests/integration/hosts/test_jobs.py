@@ -12,7 +12,6 @@ pytestmark = pytest.mark.slow
 TICK_S = 0.01
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize("reason", ["none", "key", "file", "poll", "period", "failure", "work left"])
 async def test_a_job_runs_again_only_for_a_reason(site, tmp_path, monkeypatch, reason):
     monkeypatch.setattr(jobs, "TICK_S", TICK_S)

@@ -104,7 +104,6 @@ def assert_no_request_fails(cluster, restarted, login):
     asyncio.run(put())
 
 
-@pytest.mark.deep
 @WITH_AND_WITHOUT_LOGIN
 def test_a_member_behind_a_closed_peer_port_fails_no_request(login):
     with (

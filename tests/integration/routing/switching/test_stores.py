@@ -9,7 +9,6 @@ from tools.launcher.ports import free_ports
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.deep
 async def test_a_proxy_of_another_member_is_awaited_and_a_dead_member_gets_a_warning():
     with running_cluster(size=3) as cluster:
         leader = cluster.leader()
