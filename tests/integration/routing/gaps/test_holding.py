@@ -53,6 +53,20 @@ async def respond_ok(reader, writer):
     writer.write(OK)
 
 
+async def test_updates_do_not_extend_the_wait_of_a_held_request():
+    """Each update begins a new gap, so only the request's own limit can end its wait."""
+    refusing = f"127.0.0.1:{free_ports(1)[0]}"
+    async with local_proxy(refusing, hold_s=0.3) as local:
+        request = send(local)
+
+        def update():
+            local.announce("a", refusing)
+            return request.done()
+
+        await until(update, "the end of the hold")
+        assert await request == 503
+
+
 @pytest.mark.parametrize("loss", ["withdraw", "drain"])
 async def test_requests_wait_for_the_successor(loss):
     received = []
