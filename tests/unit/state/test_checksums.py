@@ -183,6 +183,14 @@ def test_damaged_size_of_a_record_is_noticed(replica, place, size):
         replica.reopen(crash=True)
 
 
+def test_bucket_with_a_damaged_place_is_noticed_at_the_end_of_a_range(replica):
+    with write_transaction(replica) as (txn, tables):
+        place = place_of(LONG)
+        txn.put(b"j" + place[1:], txn.pop(place, db=tables[KEYS]), db=tables[KEYS])
+    with unverified_keyspace(replica) as keyspace, pytest.raises(Damaged, match="under a different key"):
+        list(scan(keyspace, b"a", b"k5"))
+
+
 def test_impossible_number_of_pages_is_noticed(replica):
     """Otherwise a member would believe that its quota is exceeded, and raise the alarm."""
     database = Path(replica.directory) / DATABASE

@@ -213,7 +213,10 @@ class Reader:
                 count = bisect_left(verified_items, end, key=_KEY_OF)
                 yield from verified_items[:count]
                 next_db_key = place_of(verified_items[count][0])
-                _verified_db_key(*next(item for item in items if item[0] == next_db_key))
+                next_item = next((item for item in items if item[0] == next_db_key), None)
+                if next_item is None:
+                    raise Damaged(f"the entry for {next_db_key!r} is stored under a different key")
+                _verified_db_key(*next_item)
                 return
             yield from verified_items
             batch = max(1, min(2 * batch, _BATCH_MAX, _CHECKED_TOGETHER_BYTES * len(items) // (size + 1)))
