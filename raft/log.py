@@ -128,7 +128,7 @@ class RaftLog:
         self.committed = committed
         # The first known configuration and all later ones, each with its index. The last one is in force.
         self.configs: list[tuple[Index, ConfState]] = [(conf_index, conf)]
-        self._add_configs(entry for entry in self._entries if entry.index > conf_index)
+        self._add_configs([entry for entry in self._entries if entry.index > conf_index])
         self.applied = base  # the driver has applied the entries up to here
         self.applying = base  # the driver has been given the entries up to here to apply
         self.writing = self.last_index  # the driver has been given the entries up to here to write

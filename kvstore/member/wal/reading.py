@@ -286,7 +286,7 @@ def read_entries(disk: Disk, mark: Mark, salt: int, wanted: StoredEntries) -> li
             salt,
         )
         while frames := reader.read():
-            for record in (record for frame in frames for record in frame.records):
+            for record in [record for frame in frames for record in frame.records]:
                 if isinstance(record, Entry) and record.term == wanted.term:
                     if wanted.first <= record.index <= wanted.last and size < READ_BYTES:
                         entries.append(record)

@@ -208,7 +208,7 @@ def read_only(keyspace: Keyspace, request: TxnRequest) -> Job[Parts]:
     with ReadView(keyspace, pinned_revision):
         succeeded = yield from all_true(keyspace, request.compare, pinned_revision)
         ops = request.success if succeeded else request.failure
-        _check_ranges(keyspace, pinned_revision, (op.request_range.revision for op in ops))
+        _check_ranges(keyspace, pinned_revision, [op.request_range.revision for op in ops])
         keyspace.meter.ranges += len(ops)
         parts: list[Body] = [SUCCEEDED] if succeeded else []
         for op in ops:
@@ -240,7 +240,7 @@ def _check_operations(writer: KeyCommands, steps: Sequence[tuple[str, Any]]) -> 
                 raise errors.KeyNotFound
             if step.lease and not writer.lease_exists(step.lease):
                 raise errors.LeaseNotFound
-    revisions = (step.revision for kind, step in steps if kind == "request_range")
+    revisions = [step.revision for kind, step in steps if kind == "request_range"]
     _check_ranges(keyspace, keyspace.revision, revisions)
 
 

@@ -74,9 +74,7 @@ class KeyCounts:
                 keys_left -= len(scanned_keys)
                 # Cache the count even if most keys are deleted.
                 if len(scanned_keys) > 2 * self._segment_keys:
-                    self._count_unknown(
-                        at, stop, (key for key, exists in scanned_keys if exists), cache_above=-1
-                    )
+                    self._count_unknown(at, stop, scanned_keys, cache_above=-1)
                 segment = bisect_right(self._fences, stop) - 1 if stop is not None else 0
             if stop is None or stop == end:
                 return None
@@ -101,17 +99,20 @@ class KeyCounts:
                 stop = next_fence
             else:
                 stop = next_fence if end is None or (next_fence is not None and next_fence < end) else end
-                keys = (key for key, exists in scan_keys(at, stop) if exists)
-                total += self._count_unknown(at, stop, keys, 2 * self._segment_keys)
+                total += self._count_unknown(at, stop, scan_keys(at, stop), 2 * self._segment_keys)
             if stop is None or stop == end:
                 return total
             at = stop
 
-    def _count_unknown(self, start: bytes, end: bytes | None, keys: Iterable[bytes], cache_above: int) -> int:
+    def _count_unknown(
+        self, start: bytes, end: bytes | None, keys: Iterable[tuple[bytes, bool]], cache_above: int
+    ) -> int:
         """Counts the keys from `start` to `end` within one unknown segment. If there are more than `cache_above` keys,
         the range is divided into known segments. Smaller ranges are not cached, because recounting them is fast."""
         fences, count = [start], 0
-        for key in keys:
+        for key, exists in keys:
+            if not exists:
+                continue
             if count and count % self._segment_keys == 0:
                 fences.append(key)
             count += 1

@@ -297,9 +297,9 @@ class Keyspace:
         """Returns whether a range exceeds the bounds. Deleted keys count until they are compacted."""
         newest = self.newest_in(start, end, to_count=True)
         first = islice(newest, bounds.keys_max)
-        sizes: Iterator[int] = map(len, map(itemgetter(1), first))
+        sizes: Iterable[int] = map(len, map(itemgetter(1), first))
         if self.store.has_large_values():  # `newest` may yield only the first part of a large record
-            sizes = (max(len(record), self.store.size_of(key)) for key, record in first)
+            sizes = [max(len(record), self.store.size_of(key)) for key, record in first]
         return any(size > bounds.bytes_max for size in accumulate(sizes)) or next(newest, None) is not None
 
     def version(self, position: bytes) -> bytes | None:
