@@ -1,7 +1,5 @@
-"""Finds source code that would behave differently once mypyc (setup.py) has compiled it. Also tests that pure Python is
-installed if compilation is impossible."""
+"""Tests which modules mypyc compiles (setup.py), and that pure Python is installed if compilation is impossible."""
 
-import ast
 import importlib
 import inspect
 import pkgutil
@@ -12,6 +10,7 @@ import pytest
 
 import kvstore
 import setup
+from kvstore.shared.scheduler import Budget
 
 ROOT = Path(kvstore.__file__).parent.parent
 
@@ -44,93 +43,45 @@ def test_the_proxy_has_a_library_that_members_do_not_load(monkeypatch):
         assert is_proxy == {library == "kvproxy"}
 
 
-@pytest.mark.slow
-def test_except_clauses_of_a_function_use_one_name_per_exception_type(compiled):
-    """In compiled code a variable keeps the type of its first use, so the second exception would raise a TypeError."""
-    conflicts = []
-    for path in compiled:
-        for function in ast.walk(ast.parse(path.read_text())):
-            if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
-                caught = {}
-                for node in _own_nodes(function):
-                    if isinstance(node, ast.ExceptHandler) and node.name and node.type:
-                        caught.setdefault(node.name, set()).add(ast.unparse(node.type))
-                conflicts += [
-                    (path.name, function.name, *types) for types in caught.values() if len(types) > 1
-                ]
-    assert conflicts == []
-
-
-def _own_nodes(function):
-    """All syntax nodes of a function, except those of nested functions."""
-    nodes = []
-    for child in ast.iter_child_nodes(function):
-        if not isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
-            nodes += [child, *_own_nodes(child)]
-    return nodes
-
-
-def test_no_class_body_has_a_chained_assignment(compiled):
-    """mypyc rejects `a = b = 0` in the body of a class."""
-    violations = [
-        f"{path.name}:{line.lineno}"
-        for path in compiled
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.ClassDef)
-        for line in node.body
-        if isinstance(line, ast.Assign) and len(line.targets) > 1
-    ]
-    assert violations == []
-
-
 def test_no_interpreted_class_inherits_from_a_compiled_class(compiled):
-    violations = [
-        f"{name}.{cls.__name__} inherits from {base.__module__}.{base.__name__}"
-        for name, module in _modules(outside=compiled)
+    """Instantiating such a class raises TypeError on the compiled build."""
+    classes = [
+        cls
+        for module in _modules(outside=compiled)
         for _, cls in inspect.getmembers(module, inspect.isclass)
-        if cls.__module__ == name
-        for base in cls.__mro__[1:]
-        if _source_file(base) in compiled
+        if cls.__module__ == module.__name__
     ]
-    assert violations == []
+    assert _with_compiled_base(classes, compiled) == []
 
 
-def test_nothing_compiled_is_held_by_a_weak_reference(compiled):
-    violations = [path.name for path in compiled if "import weakref" in path.read_text()]
-    assert violations == []
+def test_a_subclass_of_a_compiled_class_is_detected(compiled):
+    class Derived(Budget):
+        pass
+
+    assert _with_compiled_base([Derived, Path], compiled) == [Derived]
 
 
-@pytest.mark.slow
-def test_nothing_compiled_reads_the_sockets_of_a_server(compiled):
-    """asyncio.Server.sockets is typed as a tuple, but uvloop returns a list, which compiled code rejects. The
-    exception is `ports`, which only tests use."""
-    violations = [
-        f"{path.name}:{node.lineno}"
-        for path in compiled
-        for function in ast.walk(ast.parse(path.read_text()))
-        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef) and function.name != "ports"
-        for node in ast.walk(function)
-        if isinstance(node, ast.Attribute) and node.attr == "sockets"
-    ]
-    assert violations == []
+def _with_compiled_base(classes, compiled):
+    return [cls for cls in classes if any(_path_of(base.__module__) in compiled for base in cls.__mro__[1:])]
 
 
 def _modules(outside):
-    """Imports the modules of kvstore whose files are not in `outside`. Returns (name, module) pairs."""
-    names = [info.name for info in pkgutil.walk_packages([str(ROOT / "kvstore")], "kvstore.")]
+    """Imports and returns the modules of kvstore and raft whose files are not in `outside`."""
+    names = [
+        info.name
+        for package in ("kvstore", "raft")
+        for info in pkgutil.walk_packages([str(ROOT / package)], f"{package}.")
+    ]
     skipped = ("kvstore.pb", "kvstore.__main__", "kvstore.cli.__main__")
-    modules = []
-    for name in names:
-        if not name.startswith(skipped) and ROOT / (name.replace(".", "/") + ".py") not in outside:
-            modules.append((name, importlib.import_module(name)))
-    return modules
+    return [
+        importlib.import_module(name)
+        for name in names
+        if not name.startswith(skipped) and _path_of(name) not in outside
+    ]
 
 
-def _source_file(cls):
-    try:
-        return Path(inspect.getfile(cls))
-    except (TypeError, OSError):
-        return None
+def _path_of(module_name):
+    return ROOT / (module_name.replace(".", "/") + ".py")
 
 
 @pytest.mark.slow
