@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvstore.client import Client
 from tests.integration.routing.switching.site import outcome, running_site
 from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import free_ports
@@ -9,11 +10,18 @@ from tools.launcher.ports import free_ports
 pytestmark = pytest.mark.slow
 
 
-async def test_a_proxy_of_another_member_is_awaited_and_a_dead_member_gets_a_warning():
+@pytest.mark.parametrize("order", [1, -1], ids=["listed last", "listed first"])
+async def test_a_proxy_of_another_member_is_awaited_and_a_dead_member_gets_a_warning(order):
     with running_cluster(size=3) as cluster:
         leader = cluster.leader()
-        other, dead = (member for member in cluster.members if member is not leader)
-        async with running_site(leader.endpoint) as site:
+        dead = next(member for member in cluster.members if member is not leader)
+        # The switch must ask the proxy's member wherever that member appears in the member list.
+        living = {member.name: member for member in cluster.members if member is not dead}
+        async with Client(leader.endpoint) as client:
+            own, other = [living[each.name] for each in await client.members() if each.name in living][
+                ::order
+            ]
+        async with running_site(own.endpoint) as site:
             await site.announce("old")
             _, url = await site.proxy(f"--endpoints={other.endpoint}")
             request = await site.hold(url)
