@@ -94,6 +94,7 @@ class State(StrEnum):
     READY = "ready"
     DRAINING = "draining"
     FAILED = "failed"
+    STOPPING = "stopping"  # stored just before the withdrawal of a ready container that was told to stop
     UNKNOWN = "unknown"  # a state that a newer version has written
 
 
@@ -123,7 +124,7 @@ class Instance:
     zone: str = ""
     tags: tuple[str, ...] = ()
     state: State = State.READY
-    since_ms: int = 0  # when this state began, in milliseconds of Unix time
+    since_ms: int = 0  # when this state began, in milliseconds of Unix time; STOPPING keeps the time of READY
     host: str = ""  # the name of the host on which the announcer runs
     check: str = ""  # the health check that caused the current state
     answer: str = ""  # the result of that check; programs compare some texts (docs/reference/announcing.md)

@@ -334,6 +334,11 @@ class Announcer:
         if self._registration is not None:
             self._registration.linger(linger_ms)
 
+    def report_stop(self) -> None:
+        """See Registration.report_stop()."""
+        if self._registration is not None and self._plan.show_unready:
+            self._registration.report_stop()
+
     def _on_host_changed(self, host: str) -> None:
         """Handles a newly detected or changed host address. The instance must pass its check at the new address."""
         has_moved = host != self._host and self._plan.instance.address.startswith(":")

@@ -8,7 +8,7 @@ import logging
 import os
 import subprocess
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Set
 from typing import TYPE_CHECKING
 
 from kvstore.client.errors import InstanceTaken
@@ -75,9 +75,12 @@ class AnnouncerPool:
         if self._withdrawal_tasks:
             await asyncio.wait(self._withdrawal_tasks.values())
 
-    def announce(self, plans: Mapping[bytes, Plan]) -> None:
-        """Replaces the set of announced instances, given by key. The plans must have passed validate()."""
+    def announce(self, plans: Mapping[bytes, Plan], stopped_keys: Set[bytes] = frozenset()) -> None:
+        """Replaces the set of announced instances, given by key. The plans must have passed validate(). A removed
+        instance in `stopped_keys` is reported as stopped on purpose."""
         for key in self._services.keys() - plans.keys():
+            if key in stopped_keys:
+                self._services[key][0].announcer.report_stop()
             self._remove(key)
         for key, plan in sorted(plans.items(), key=lambda item: item[0]):
             if key in self._services:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 
 from kvstore.client import Client
 from kvstore.client.endpoints import Endpoint
@@ -24,7 +25,7 @@ from kvstore.services.readiness.retry_backoff import RetryBackoff
 from kvstore.services.readiness.route_claims import RouteClaims
 from kvstore.services.readiness.streamed import StreamRegistration
 from kvstore.services.readiness.terms import Terms
-from kvstore.shared.instance import LOOPBACK, Instance, at_host, is_loopback, split_address
+from kvstore.shared.instance import LOOPBACK, Instance, State, at_host, is_loopback, split_address
 
 # The reason why an instance is not ready is only informational, so it is written with a delay and rate-limited. Most
 # instances become ready before the delay has passed.
@@ -150,6 +151,12 @@ class Registration:
         """
         if self._submitted_instance is not None and self._submitted_instance.is_serving:
             self._backend.linger_ms = linger_ms
+
+    def report_stop(self) -> None:
+        """Stores a ready instance as `stopping`, which tells proxies that no request has crashed it. The caller
+        withdraws the instance next. The report is omitted if it would delay that withdrawal."""
+        if isinstance(self._backend, StreamRegistration) and (instance := self.offered) is not None:
+            self.want(replace(instance, state=State.STOPPING))
 
     def withdraw_now(self) -> None:
         """Sends the withdrawal synchronously if the store is kvstore. Cancel run() to wait for the response."""

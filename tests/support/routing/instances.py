@@ -53,7 +53,7 @@ async def echo(request):
     return websocket
 
 
-def instance(name, address, **fields):
+def instance(name, address, /, **fields):
     return replace(Instance(service="web", id=name, address=address), **fields)
 
 
@@ -70,7 +70,7 @@ class LocalProxy:
     def url(self):
         return f"http://{self.listener.address}/"
 
-    def announce(self, name, address, **fields):
+    def announce(self, name, address, /, **fields):
         self.instances[name] = instance(name, address, **fields)
         self._update_proxy()
 

@@ -7,13 +7,14 @@ const DRAIN = "/drain";
 const SHARE = "/.share";
 const GONE_MS = 10 * 60_000; // how long a removed instance is still listed
 const CHANGES = 100;
-const REPORTED = ["starting", "ready", "draining", "failed"]; // routers treat any other state as not ready
+const REPORTED = ["starting", "ready", "draining", "stopping", "failed"]; // any other state is not ready
 
 /** The label of each state, and its color in console.css. */
 export const STATES = {
   ready: "good",
   starting: "info",
   draining: "warn",
+  stopping: "warn",
   held: "bad",
   failed: "bad",
   unreadable: "bad",

@@ -75,7 +75,8 @@ async def _follow(
     def announce() -> None:
         listeners.update()
         if is_prepared:
-            pool.announce(plans())
+            current_plans = plans()
+            pool.announce(current_plans, plans.stopped_keys)
             succession.set_listed(plans.listed)
         elif is_provisional:  # Names and addresses may still change, so nothing may be stored yet.
             pool.announce({key: replace(plan, is_provisional=True) for key, plan in plans().items()})

@@ -24,7 +24,7 @@ from kvstore.services.readiness.docker import record as events
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.checking import with_check
 from kvstore.services.readiness.docker.description import Container, Phase, read_container, salvage, sketch
-from kvstore.services.readiness.docker.habits import read_event
+from kvstore.services.readiness.docker.habits import TERMINATED_STATUS, read_event
 from kvstore.services.readiness.docker.host_ports import port_conflict
 from kvstore.services.readiness.docker.judgment import Cause, can_stand_in, judge
 from kvstore.services.readiness.docker.labels import (
@@ -78,6 +78,7 @@ class Containers:
     _overtaken: dict[str, Record] = field(default_factory=dict)
     _has_changed: bool = False  # since the last advance()
     _stops: dict[str, float] = field(default_factory=dict)  # when each route has last lost a container
+    _stopped_names: set[str] = field(default_factory=set)  # see take_stopped()
     _drafted_for: Site | None = None  # a copy of the site for which the records' drafts are valid
     # The services of the running containers that have routes, by the name in their labels and by Compose project.
     _services: dict[str, dict[str, str]] = field(default_factory=dict)
@@ -111,6 +112,11 @@ class Containers:
         left_ready, self.left_ready = self.left_ready, []
         started_ms = {each.container.name: each.container.started_at * 1000 for each in self.running()}
         return {each.key for each in left_ready if started_ms.get(each.name, math.inf) < each.since_ms}
+
+    def take_stopped(self) -> set[str]:
+        """Returns, only once, the names of the containers that have been stopped on purpose."""
+        names, self._stopped_names = self._stopped_names, set()
+        return names
 
     def awaited_listeners(self) -> Iterator[AwaitedListener]:
         """Yields the ports of the containers that could be served if their HEALTHCHECK has failed only too early."""
@@ -181,6 +187,10 @@ class Containers:
             if previous and previous.phase is Phase.RUNNING and not record.is_running:
                 recent = {route: at for route, at in self._stops.items() if at > self.now - self.hold_s}
                 self._stops = recent | dict.fromkeys(previous.routes, self.now)
+                # Podman reports no signals. Of the statuses that imply a stop, only this one cannot follow a crash.
+                is_terminated = event.implies_stop and event.exit_code == TERMINATED_STATUS
+                if record.container.phase is Phase.STOPPING or is_terminated:
+                    self._stopped_names.add(previous.name)
             self._has_changed |= record.container is not previous or action == "start"
             if not (action in HEALTH_AFTER and record.is_running):
                 affected.append(container_id)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-STOP_STATUSES = {0, 130, 137, 143}
+TERMINATED_STATUS = 143  # after death by SIGTERM
+STOP_STATUSES = {0, 130, 137, TERMINATED_STATUS}
 """The usual exit statuses after `docker stop`: success, and death by SIGINT, SIGKILL or SIGTERM."""
 _PODMAN_ACTIONS = {"died": "die", "cleanup": "die", "remove": "destroy"}
 

@@ -46,8 +46,15 @@ class ContainerPlans:
         self._plans: dict[tuple[Labels, bool], Plan] = {}  # the latest plans, by the arguments of _plan()
         self._problems: dict[str, str] = {}
         self._warnings: dict[str, list[str]] = {}
+        self.stopped_keys: set[bytes] = (
+            set()
+        )  # of the containers that were stopped on purpose before the last call
 
     def __call__(self) -> dict[bytes, Plan]:
+        stopped_names = self._containers.take_stopped()
+        self.stopped_keys = {
+            key for key, labels in self._desired.items() if labels.instance.name in stopped_names
+        }
         self._desired, self._problems = self._containers.desired()
         plans = {instance.key: self._make_plan(instance, "") for instance in self._containers.rejected()}
         previous, self._plans, is_only_host = self._plans, {}, self._containers.site.is_only_host

@@ -16,7 +16,8 @@ from typing import Final
 IDEMPOTENT_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS", "PUT", "DELETE", "TRACE"))  # RFC 9110 9.2.2
 WINDOW_S: Final = 10
 MAX_DELIVERIES: Final = 2
-"""How often a request may reach an application. The request itself may be what crashes each instance that gets it."""
+"""How often a request may reach an application. The request itself may be what crashes each instance that gets it.
+An instance that was stopped on purpose does not count."""
 
 
 class Fault(StrEnum):

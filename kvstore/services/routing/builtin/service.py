@@ -6,6 +6,7 @@ What happens to a request:
 - No connection to an instance: the next one is tried, whatever the method, because nothing was sent.
 - Connection reset before the response began: another instance is tried if the method is idempotent and the body can be
   sent again. The request may have been delivered, so it is repeated only once (Exchange.may_repeat).
+- If that fails too, but one of the instances was stopped on purpose (planned_stops.py), the request starts over.
 - Both kinds of retries need budget (retry.py), and no instance is tried twice.
 - The connect timeout only serves to fail over. The last candidate, which may be an instance that was passed over for
   being slow to accept, has as long to accept as to respond.
@@ -20,6 +21,7 @@ balance.py, ejection.py, retry.py and route_options.py decide, and exchange.py t
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -33,7 +35,8 @@ from kvstore.services.routing.builtin.headers import NO_PROXIES, TrustedProxies
 from kvstore.services.routing.builtin.holding.listed import RouteState
 from kvstore.services.routing.builtin.holding.resolver import Failure, Forward, Reject
 from kvstore.services.routing.builtin.listings import Listings
-from kvstore.services.routing.builtin.retry import Fault, RetryBudget
+from kvstore.services.routing.builtin.planned_stops import PlannedStops, run_of
+from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
 from kvstore.services.routing.builtin.route_options import slash_location
 from kvstore.services.routing.builtin.upstreams import LOOP_DETECTED, Timeouts, Upstream
 from kvstore.services.routing.candidates import listed_path
@@ -44,6 +47,9 @@ from kvstore.shared.system.own_ports import OwnPorts
 
 SESSION_CONNECT_S: Final = 3.5
 """The seconds for which a session waits for its instance to accept. TCP repeats a dropped SYN after 1 s and 3 s."""
+STOP_REPORT_S: Final = 1.0
+"""The most seconds for which a 502 waits for the report that a container was stopped on purpose. The report passes
+through the engine, the announcer and the store, so it arrives after the connection has broken."""
 GATEWAY_ERRORS: Final = frozenset((502, 503, 504))  # statuses that count as failures of the instance
 FAILURES: Final = {
     Fault.CONNECT_FAILED: (503, "does not accept connections"),
@@ -64,6 +70,7 @@ class Options:
     trusted: TrustedProxies = NO_PROXIES
     hold_s: float = 0.0  # how long requests are held after a route has lost its last usable instance
     own_ports: OwnPorts = field(default_factory=OwnPorts)  # filled in by the listener
+    planned_stops: PlannedStops = field(default_factory=PlannedStops)  # filled in by the directory's watcher
 
 
 class ServiceProxy:
@@ -80,6 +87,8 @@ class ServiceProxy:
         self.service = service
         self._refusing_since: float | None = None  # set while no ready instance accepts a connection
         self._update_count = 0
+        self._updated = asyncio.Event()  # set and cleared by each update
+        self._planned_stops = options.planned_stops
         self._timeout_s = options.timeouts.read_s
         self._holds_requests = options.hold_s > 0
         self._retired_upstreams: set[Upstream] = set()  # removed instances with requests in progress
@@ -99,6 +108,8 @@ class ServiceProxy:
         removed = self.listings.update(instances, split, now)
         self._refusing_since = None
         self._update_count += 1
+        self._updated.set()
+        self._updated.clear()
         for upstream in self.balancer.changed:
             upstream.updated()
         for upstream in removed:
@@ -227,6 +238,8 @@ class ServiceProxy:
             if are_all_down and reset_upstream.is_listed_as_ready():
                 are_all_down = not await reset_upstream.accepts_connections()
         if not are_all_down:
+            if await self._forgive_planned_stops(exchange, fault):
+                return await self._try_instances(exchange, forward)
             log.warning("%d: %s %s", status, text, detail)
             exchange.reject(status, text)
             return None
@@ -235,6 +248,33 @@ class ServiceProxy:
             return Failure(forward, refusal, now, retry_s=0.0)
         self._refusing_since = self._refusing_since or now
         return Failure(forward, refusal, self._refusing_since)
+
+    async def _forgive_planned_stops(self, exchange: Exchange, fault: Fault) -> bool:
+        """Removes a repeatable request's deliveries to instances that were stopped on purpose, and returns whether
+        there were any. Only containers report their stops, and a report precedes the instance's removal."""
+        if not may_retry(fault, exchange.request.method, is_body_replayable=exchange.is_replayable):
+            return False
+        containers = {run_of(instance) for instance in exchange.deliveries if instance.name}
+        if not containers:
+            return False
+        deadline = time.monotonic() + STOP_REPORT_S
+        while not any(self._planned_stops.include(instance) for instance in exchange.deliveries):
+            listed = {run_of(upstream.instance) for upstream in self.balancer.candidates()}
+            if containers.isdisjoint(listed) or not await self._await_update(deadline):
+                return False
+        exchange.deliveries = tuple(
+            one for one in exchange.deliveries if not self._planned_stops.include(one)
+        )
+        return True
+
+    async def _await_update(self, deadline: float) -> bool:
+        """Waits for the next update. Returns False if the deadline, a time.monotonic(), passes first."""
+        try:
+            async with asyncio.timeout(deadline - time.monotonic()):
+                await self._updated.wait()
+        except TimeoutError:
+            return False
+        return True
 
     def _strip(self, exchange: Exchange, route: Route | None, upstream: Upstream) -> bytes:
         """Sets the prefix that is stripped for an instance. Returns where to redirect the client instead, or b""."""

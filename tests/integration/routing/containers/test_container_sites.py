@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import socket
+from dataclasses import replace
 
 import pytest
 from aiohttp import web
@@ -13,7 +14,7 @@ from aiohttp import web
 from kvstore.client import Client
 from kvstore.services.readiness.stored import load, load_routes
 from kvstore.services.routing.candidates import route_candidates
-from kvstore.shared.instance import ROOT
+from kvstore.shared.instance import ROOT, State, decode
 from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, claims_prefix, parse_route
 from kvstore.shared.system.address_guard import RUN_VARIABLE
 from tests.support.fixtures.docker import document, published
@@ -272,3 +273,23 @@ async def test_a_container_that_stops_before_its_instance_is_adopted_is_withdraw
     await host.announcer()
     host.engine.remove("a")
     await host.until_served({"a.example": "", "b.example": "b"})
+
+
+@pytest.mark.parametrize("ending", ["stop", "crash", "stop while failed"])
+async def test_only_the_planned_stop_of_a_ready_container_is_reported(host, store, ending):
+    await host.run("shop", {"route": "a.example", "check": "/"})
+    await host.announcer()
+    await host.until_served({"a.example": "shop"})
+    if ending == "stop while failed":
+        host.engine.containers["shop"]["Config"]["Healthcheck"] = {"Test": ["CMD", "true"]}
+        host.engine.containers["shop"]["State"]["Health"] = {"Status": "unhealthy", "Log": []}
+        host.engine.send("health_status: unhealthy", "shop")
+        await host.until_served({"a.example": ""})
+    before, events = (await host.instances())["shop"], []
+    async with host.client.watch(before.key) as watch:
+        host.engine.exit("shop", 1) if ending == "crash" else host.engine.stop("shop")
+        while not events or events[-1].type != "DELETE":
+            events += (await anext(watch)).events
+    stored = [decode(event.kv.key, event.kv.value) for event in events[:-1]]
+    is_reported = ending == "stop" and store.is_kvstore
+    assert stored == ([replace(before, state=State.STOPPING)] if is_reported else [])
