@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import selectors
 from dataclasses import dataclass
 from itertools import pairwise
 from random import Random
@@ -16,6 +15,7 @@ from kvstore.services.readiness.checks.probe import Answer, Failure, Probe
 from kvstore.services.readiness.condition import Condition, condition_of
 from kvstore.shared.instance import Instance, State
 from tests.support.depth import scaled
+from tests.support.routing.selector_clock import Clock
 
 PASSED = Answer(True)
 ERROR = Answer(False, "HTTP status 503")
@@ -24,16 +24,6 @@ UNCONNECTED = Answer(False, "no connection", failure=Failure.TIMEOUT)
 HUNG = Answer(False, "no response", failure=Failure.SLOW_RESPONSE)
 LATE = Answer(False, "no response in time", failure=Failure.SLOW_RESPONSE)
 ALONE = None
-
-
-class Clock(selectors.SelectSelector):
-    """A selector that advances the time instead of waiting."""
-
-    now = 0.0
-
-    def select(self, timeout=None):
-        self.now += timeout
-        return []
 
 
 @dataclass
@@ -70,6 +60,9 @@ class Script(Probe):
         assert self._step.condition in (None, condition), "the condition must be published first"
         return self._step.sibling is not ALONE and self._step.sibling > min(condition, Condition.RATE_LIMITED)
 
+    def has_slow_peer(self):
+        return self._step.sibling is Condition.SLOW
+
     async def until_needed(self):
         if self._step.sibling is Condition.HEALTHY:
             await asyncio.Event().wait()
@@ -105,14 +98,14 @@ def runs(random, choices, longest, count=300):
 
 
 @pytest.mark.parametrize("seed", range(scaled(10)))
-def test_withdrawn_instance_returns_only_with_a_sign_of_life(play, seed):
+def test_withdrawn_instance_returns_only_with_a_sign_of_life_or_a_slow_sibling(play, seed):
     random = Random(seed)
     answers = runs(random, [PASSED, ERROR, LIMITED, UNCONNECTED, HUNG, HUNG, LATE], 4)
     siblings = runs(random, [ALONE, *Condition], 4)
     steps = play(zip(answers, siblings), rise=random.randint(1, 2), max_flips=random.choice([0, 3]))
     for before, step in pairwise(steps):
         if before.condition is None and step.condition is not None:
-            assert step.answer in (PASSED, LIMITED) or before.answer is LATE
+            assert step.answer in (PASSED, LIMITED) or before.answer is LATE or step.sibling is Condition.SLOW
 
 
 @pytest.mark.parametrize("sign", [PASSED, LIMITED, LATE])

@@ -14,12 +14,17 @@ instance that is in service counts as ready until it has failed for hold_s, beca
 Staying in service and returning to it need different evidence: a withdrawn instance returns only with a sign of life.
 A hung instance would swallow the requests that a proxy can otherwise hold for a restarting sibling. While such an
 instance is needed, one additional check waits for a late response, which tells a slow instance from a hung one.
+
+The exception is a hang that all instances share. They notice it at different times, so the first ones yield to siblings
+that are only stored as healthy. Such an instance returns when it finds only slow siblings in service, unless a sibling
+was still better after it would have noticed the same hang. That sibling has passed a check, so the hang is not shared.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import re
 import time
@@ -69,6 +74,7 @@ class CheckLoop:
     ) -> None:
         policy = probe.policy(policy)
         self._probe = probe
+        self._policy = policy
         self._siblings = siblings
         self._on_change = on_change
         self._is_routed = is_routed
@@ -84,6 +90,8 @@ class CheckLoop:
         self._probed_at = 0.0
         self._last_answer: Answer | None = None
         self._last_remark = ""
+        self._noticed_by = math.inf  # when siblings with the same policy will have published a shared hang
+        self._replaced_at = -math.inf  # when a better sibling was last known to serve
         self._late_check: asyncio.Task[Answer] | None = None
 
     async def run(self) -> None:
@@ -133,6 +141,12 @@ class CheckLoop:
     def _record(self, answer: Answer) -> None:
         now, impairment = time.monotonic(), self._impairment_in(answer)
         self._last_answer = answer
+        if answer.is_sign_of_life:
+            self._noticed_by = math.inf
+        elif answer.is_timeout and self._noticed_by == math.inf:
+            timeout_s = now - self._probed_at
+            # The margin for publishing is short, because a sibling that this withdrawal overloads becomes slow too.
+            self._noticed_by = self._probed_at + self._policy.detection_s(timeout_s) + timeout_s / 2
         self._strict.record(answer.ok, now)
         self._record_leniently(answer, impairment, now)
         if self._strict.state is State.READY:
@@ -166,12 +180,14 @@ class CheckLoop:
     async def _serve_unless_replaced(self, answer: Answer) -> None:
         if self._reported_state is State.READY:
             self._report_ready(self._impairment)
-        is_replaced = await self._siblings.can_replace(self._impairment)
+        asked_at = time.monotonic()
+        if is_replaced := await self._siblings.can_replace(self._impairment):
+            self._replaced_at = asked_at
         if is_replaced or self._reported_state is State.READY or answer.is_sign_of_life:
             self._cancel_late_check()
             serves = not is_replaced
         else:
-            serves = answer.is_timeout and self._has_responded_late()
+            serves = answer.is_timeout and (self._is_hang_shared() or self._has_responded_late())
         if not serves:
             self._report_unready(answer)
             return
@@ -180,6 +196,9 @@ class CheckLoop:
         remark = f"{answer.reason}; the instance stays in service, because no other instance can replace it"
         if answer.reason and self._is_new(remark):
             log.warning("%s", remark)
+
+    def _is_hang_shared(self) -> bool:
+        return self._replaced_at < self._noticed_by and self._siblings.has_slow_peer()
 
     def _has_responded_late(self) -> bool:
         """Returns whether the check with the long timeout has found a sign of life. Otherwise, keeps one running."""
@@ -212,6 +231,7 @@ class CheckLoop:
         else:
             self._strict.forget_flips(time.monotonic())
             self._on_change(State.FAILED, answer.reason[:ANSWER_CHARACTERS_MAX], 0.0)
+        self._replaced_at = time.monotonic()
 
     def _report_ready(self, condition: Condition) -> bool:
         """Reports that the instance is ready in this condition. Returns False if that was known already."""

@@ -58,6 +58,12 @@ class CheckPolicy:
                 f"and hold must be at most {self.max_hold_s:g} s"
             )
 
+    def detection_s(self, timeout_s: float) -> float:
+        """Returns the most seconds from the start of a hang until `fall` checks of a ready instance have timed out."""
+        pauses_s = self.interval_s + (self.fall - 1) * min(self.interval_s, self.retry_s)
+        # Besides the jitter itself, CheckLoop rounds the time of a check by up to half the jitter.
+        return pauses_s * (1 + 1.5 * self.jitter) + self.fall * timeout_s
+
 
 class Health:
     """The health of one instance: STARTING, READY or FAILED."""

@@ -38,10 +38,15 @@ def has_replacement(
     instance: Instance, condition: Condition, stored: Iterable[tuple[bytes, Instance]]
 ) -> bool:
     """Returns whether a usable instance that is better than `condition` shares requests with the instance."""
-    return any(
-        other.is_ready and other.weight and condition_of(other) > condition
-        for _, other in stored
-        if _shares_requests(other, instance) and not _is_same(other, instance)
+    return any(_is_peer(other, instance) and condition_of(other) > condition for _, other in stored)
+
+
+def _is_peer(other: Instance, instance: Instance) -> bool:
+    return (
+        other.is_ready
+        and other.weight > 0
+        and _shares_requests(other, instance)
+        and not _is_same(other, instance)
     )
 
 
@@ -67,6 +72,7 @@ class Siblings:
         self._view: View | None = None
         self._stored: InstanceTable | None = None
         self._found: InstanceTable | None = None  # the candidate as last read; None in a small service
+        self._searched: list[tuple[bytes, Instance]] = []  # the instances that the last search has read
         # The candidate's key. close() keeps it, so that a series of brief faults also reaches every page.
         self._cursor = b""
         self._is_forbidden = False
@@ -85,6 +91,13 @@ class Siblings:
             await self._search(outranked)
         return is_published and self._has_replacement(outranked)
 
+    def has_slow_peer(self) -> bool:
+        """Returns whether the last question found a slow instance in service that shares requests with the instance."""
+        instance, known = self._instance(), self._stored if self._found is None else self._searched
+        return any(
+            _is_peer(other, instance) and condition_of(other) is Condition.SLOW for _, other in known or ()
+        )
+
     async def until_needed(self) -> None:
         """Waits until no healthy instances can take the requests of the withdrawn instance."""
         await self._watch()
@@ -97,7 +110,7 @@ class Siblings:
         if self._task is not None:
             self._task.cancel()
             self._task = self._view = self._stored = self._found = None
-            self._is_forbidden, self._contact_lost_at = False, math.inf
+            self._is_forbidden, self._contact_lost_at, self._searched = False, math.inf, []
 
     def _has_replacement(self, condition: Condition) -> bool:
         if self._is_forbidden:  # Otherwise, a hung instance would keep its traffic despite healthy siblings.
@@ -118,7 +131,8 @@ class Siblings:
             return
         with contextlib.suppress(ClientError, TimeoutError):  # Like a view, the search keeps its last result.
             async with asyncio.timeout(OUTAGE_S):
-                if not has_replacement(self._instance(), condition, await self._read_candidate()):
+                self._searched = list(await self._read_candidate())
+                if not has_replacement(self._instance(), condition, self._searched):
                     await self._next_candidate(condition)
                     await self._read_candidate()  # Its drain key may be on a later page.
 
@@ -142,6 +156,7 @@ class Siblings:
         if len(kvs) < PAGE_KEYS:
             kvs += (await self._client.get(root, prefix=True, limit=PAGE_KEYS - len(kvs))).kvs
         page.apply(Item(kv.key, kv.value) for kv in kvs)
+        self._searched += page
         better = (key for key, other in page if has_replacement(instance, condition, [(key, other)]))
         self._cursor = next(better, kvs[-1].key if kvs else root)
 

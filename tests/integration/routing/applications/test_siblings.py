@@ -73,6 +73,32 @@ async def test_slow_instance_does_not_yield_to_its_only_sibling_while_that_has_w
         await until(lambda: siblings.can_replace(Condition.SLOW))
 
 
+@pytest.mark.parametrize("count", [6, COUNT])
+async def test_only_a_usable_slow_instance_is_a_slow_peer(env, client, count):
+    own, weightless, elsewhere, *others = slow_instances(env, count)
+    await put(client, own, replace(weightless, weight=0), replace(elsewhere, routes=("b.example",)))
+    await put(client, *(replace(other, state=State.FAILED) for other in others))
+    with contextlib.closing(Siblings(client, lambda: own)) as siblings:
+
+        async def finds_slow_peer():
+            return not await siblings.can_replace(Condition.SLOW) and siblings.has_slow_peer()
+
+        assert not any([await finds_slow_peer() for _ in range(QUESTIONS)])
+        await put(client, others[-2])
+        await until(finds_slow_peer)
+
+
+async def test_replacement_that_becomes_slow_is_a_slow_peer_at_the_next_question(env, client):
+    instances = slow_instances(env)
+    await put(client, *(replace(one, state=State.FAILED) for one in instances))
+    await put(client, replace(instances[30], answer=""))
+    with contextlib.closing(Siblings(client, lambda: instances[1])) as siblings:
+        assert await finds_replacement(siblings)
+        await put(client, instances[30])
+        assert not await siblings.can_replace(Condition.SLOW)
+        assert siblings.has_slow_peer()
+
+
 async def test_brief_faults_continue_the_search(env, client):
     own, *others = slow_instances(env)
     await put(client, own, *others)

@@ -108,6 +108,18 @@ async def test_hung_instance_returns_only_after_it_has_responded(env, service):
     await service.until_ready(a=Condition.SLOW)
 
 
+@pytest.mark.slow
+async def test_instance_returns_if_the_sibling_to_which_it_yielded_hangs_too(env, service):
+    for name in "ab":
+        await service.add(name, check_timeout_s=2.0, fall=1)
+    await until_stored(env, "a", "b")
+    service.statuses["a"] = HUNG
+    await asyncio.sleep(0.2)  # The instances notice the hang at different times.
+    service.statuses["b"] = HUNG
+    await service.until_checked("b", 2)
+    await service.until_ready(a=Condition.SLOW, b=Condition.SLOW)
+
+
 async def test_flap_damping_ends_when_the_sibling_fails(env, service):
     await service.add("a", max_flips=1, hold_s=200)
     await service.add("b")

@@ -1,0 +1,218 @@
+"""Instances whose checks hang alike all serve, and an instance that hangs alone stays out.
+
+The check loops of a generated service run together on a simulated clock."""
+
+import asyncio
+import contextlib
+import math
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore.services.readiness.checks import check_loop, siblings
+from kvstore.services.readiness.checks.health import CheckPolicy
+from kvstore.services.readiness.checks.probe import Answer, Probe
+from kvstore.shared.instance import Instance, encode
+from kvstore.shared.instance_table import InstanceTable, Item
+from tests.support.depth import scaled
+from tests.support.routing.selector_clock import Clock
+
+SEEDS = range(scaled(25))
+
+
+class HangingProbe(Probe):
+    def __init__(self, service, name):
+        super().__init__(service.timeout_s)
+        self._service, self._name = service, name
+
+    async def _ask(self):
+        if self._name in self._service.hung:
+            await asyncio.Event().wait()
+        return Answer(True)
+
+
+class StoredSiblings(siblings.Siblings):
+    """Siblings that read the simulated store instead of watching a real one."""
+
+    def __init__(self, service, instance):
+        super().__init__(None, lambda: instance)
+        self._service = service
+
+    async def _watch(self):
+        self._stored = self._service.stored
+        self._view = SimpleNamespace(status=SimpleNamespace(state="running"))
+
+
+class Service:
+    """Instances with the same generated check settings. The checks of the instances in `hung` get no response."""
+
+    def __init__(self, random, count, **policy):
+        self.random, self.names = random, [f"i{number}" for number in range(count)]
+        self.timeout_s = random.choice([1.0, 5.0])
+        self.policy = CheckPolicy(
+            fall=random.randint(1, 3),
+            interval_s=random.choice([0.2, 2.0, 10.0, 60.0]),
+            retry_s=random.choice([1.0, math.inf]),
+            jitter=0.1,
+            **policy,
+        )
+        self.check_s = 1.2 * self.policy.interval_s + self.timeout_s
+        self.hung, self.stored, self.history, self.tasks = set(), InstanceTable(), [], {}
+        self._changed = asyncio.Event()
+
+    @property
+    def serving(self):
+        return {instance.id for _, instance in self.stored if instance.is_ready}
+
+    def start(self, name):
+        def publish(state, answer, _):
+            stored = Instance("web", name, "127.0.0.1:1", state=state, answer=answer)
+            self.stored.apply([Item(stored.key, encode(stored))])
+            self.history.append(self.serving)
+            self._changed.set()
+
+        others = StoredSiblings(self, Instance("web", name, "127.0.0.1:1"))
+        now = asyncio.get_running_loop().time()
+        checks = check_loop.CheckLoop(
+            HangingProbe(self, name), self.policy, others, publish, since=now, is_routed=True
+        )
+        self.tasks[name] = asyncio.create_task(checks.run())
+
+    def stop(self, name):
+        self.tasks.pop(name).cancel()
+        self.stored.apply([Item(Instance("web", name, "127.0.0.1:1").key, None)])
+
+    async def pass_checks(self, count):
+        await asyncio.sleep(count * self.check_s)
+
+    async def hang_until_withdrawn(self, name):
+        self.hung.add(name)
+        while name in self.serving:
+            self._changed.clear()
+            await self._changed.wait()
+        self.history.clear()
+
+
+@pytest.fixture
+def simulate(monkeypatch):
+    """Returns a function that starts a service's instances at different times, and then runs a scenario."""
+
+    def run(service, scenario):
+        async def main():
+            for name in service.names:
+                service.start(name)
+                await service.pass_checks(service.random.uniform(0.1, 1))
+            service.history.clear()
+            try:
+                await asyncio.wait_for(scenario(), 200 * service.check_s)
+                assert not any(task.done() for task in service.tasks.values())
+            finally:
+                for task in service.tasks.values():
+                    task.cancel()
+                await asyncio.wait(service.tasks.values())
+
+        clock = Clock()
+        for module in (check_loop, siblings):
+            monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now))
+        monkeypatch.setattr(check_loop, "random", SimpleNamespace(Random=lambda: service.random))
+        with contextlib.closing(asyncio.SelectorEventLoop(clock)) as loop:
+            loop.time = lambda: clock.now
+            loop.run_until_complete(main())
+
+    return run
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_all_instances_serve_if_their_checks_hang_alike(simulate, seed):
+    service = Service(Random(seed), (2, 3, 6)[seed % 3])
+
+    async def scenario():
+        for _ in range(2):
+            service.hung.update(service.names)
+            await service.pass_checks(service.policy.fall + 2)
+            assert service.serving == set(service.names)
+            change_count = len(service.history)
+            await service.pass_checks(5)
+            assert len(service.history) == change_count, "the instances stay in service"
+            service.hung.clear()
+            await service.pass_checks(service.random.uniform(2, 3))
+        assert all(service.history), "an instance serves at all times"
+
+    simulate(service, scenario)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_hung_instance_stays_out_while_its_sibling_restarts_and_warms_up(simulate, seed):
+    service = Service(Random(seed), 2)
+    hung, healthy = service.names
+
+    async def scenario():
+        await service.hang_until_withdrawn(hung)
+        await service.pass_checks(service.random.choice([0, 0.5, 5]))
+        service.stop(healthy)
+        await service.pass_checks(service.random.uniform(2, 4))
+        service.start(healthy)
+        await service.pass_checks(1)
+        service.hung.add(healthy)
+        await service.pass_checks(service.policy.fall + 3)
+        assert service.serving == {healthy}
+        assert not any(hung in serving for serving in service.history)
+
+    simulate(service, scenario)
+
+
+@pytest.mark.parametrize("is_damped", [False, True])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_hung_instance_stays_out_if_its_sibling_hangs_later(simulate, seed, is_damped):
+    policy = {"max_flips": int(is_damped), "flip_window_s": 1e6, "hold_s": 1e6, "max_hold_s": 1e6}
+    service = Service(Random(seed), 2, **policy)
+    hung, later = service.names
+
+    async def scenario():
+        await service.hang_until_withdrawn(hung)
+        service.hung.clear()
+        await service.pass_checks(2)
+        await service.hang_until_withdrawn(hung)
+        await service.pass_checks(service.random.uniform(2, 4))
+        service.hung.add(later)
+        await service.pass_checks(service.policy.fall + 3)
+        assert service.serving == {later}
+        assert not any(hung in serving for serving in service.history)
+
+    simulate(service, scenario)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_hung_instance_stays_out_if_its_withdrawal_overloads_the_sibling(simulate, seed):
+    """This holds if the interval is short compared with the timeout, as it is by default."""
+    service = Service(Random(seed), 2)
+    service.timeout_s, service.check_s = 5.0, 7.5
+    service.policy = CheckPolicy(interval_s=(0.2, 2.0)[seed % 2], jitter=0.1)
+    hung, overloaded = service.names
+
+    async def scenario():
+        await service.hang_until_withdrawn(hung)
+        service.hung.add(overloaded)
+        await service.pass_checks(6)
+        assert service.history == [{overloaded}]
+
+    simulate(service, scenario)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_hang_is_no_longer_shared_once_a_sibling_has_recovered(simulate, seed):
+    service = Service(Random(seed), 2)
+    recovering = service.names[1]
+
+    async def scenario():
+        service.hung.update(service.names)
+        await service.pass_checks(service.policy.fall + 2)
+        service.hung.remove(recovering)
+        await service.pass_checks(3)
+        service.history.clear()
+        service.hung.add(recovering)
+        await service.pass_checks(service.policy.fall + 3)
+        assert service.history == [{recovering}]
+
+    simulate(service, scenario)
