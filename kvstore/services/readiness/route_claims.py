@@ -21,6 +21,7 @@ import logging
 import random
 import time
 from collections.abc import Callable, Iterator
+from weakref import WeakValueDictionary
 
 from kvstore.client import Client
 from kvstore.client.compare import Compare, Op
@@ -48,10 +49,15 @@ CONFLICT_S = 2.0
 SETTLE_S = 0.1
 """Seconds between claiming routes and looking for conflicts. The search may read all claims, which must not compete
 with the site's first requests. The pause also lets a watch of the claims catch up."""
+KEY_WATCHES_MAX = 4
+"""The most instances that a cleanup watches individually. For more, it opens one watch of the service, whose events
+cost less than the lists that the changes of so many watched instances cause."""
 
 log = logging.getLogger(__name__)
 
 _owner_lookups: dict[Client, Callable[[str], str]] = {}
+# The announcers of a service that share a client have the same permissions, so only one of them cleans up at a time.
+_cleanup_locks: WeakValueDictionary[tuple[Client, str], asyncio.Lock] = WeakValueDictionary()
 
 
 @contextlib.contextmanager
@@ -176,32 +182,41 @@ class RouteClaims:
 
     async def _clean_up(self, claims: list[bytes]) -> None:
         """Deletes the claims with these keys as soon as no instance of the service lists their routes."""
-        service = self._service
-        with contextlib.suppress(PermissionDenied):
-            while claims:
-                await asyncio.sleep(UNLISTED_S)
-                table, revision = await load(self._client, prefix(service))
-                # One instance per claim is watched. Each announcer chooses at random, so that the exit of one instance
-                # wakes only a few announcers.
-                instances = sorted(table, key=lambda _: random.random())
-                listed_by = {
-                    claims_prefix(service) + f"{route}/".encode(): key
-                    for key, instance in instances
-                    for route in instance.routes
-                }
-                if unlisted := [key for key in claims if key not in listed_by][:MAX_ROUTES]:
-                    # An instance that is announced in the meantime may rely on the claim.
-                    unchanged = Compare.mod_revision(prefix(service), prefix=True) < revision + 1
-                    if (await self._client.txn([unchanged], [Op.delete(key) for key in unlisted])).succeeded:
-                        log.info(
-                            "deleted claims that no instance lists: %s",
-                            b" ".join(unlisted).decode(errors="replace"),
-                        )
-                        return
-                else:
-                    watched_keys = {listed_by[key] for key in claims}
-                    await race(*(wait_event(self._client, "ANY", key, revision + 1) for key in watched_keys))
+        if claims:
+            with contextlib.suppress(PermissionDenied):
+                async with _cleanup_locks.setdefault((self._client, self._service), asyncio.Lock()):
+                    return await self._delete_unlisted(self._service, claims)
         await self._changed.wait()
+
+    async def _delete_unlisted(self, service: str, claims: list[bytes]) -> None:
+        while True:
+            await asyncio.sleep(UNLISTED_S)
+            table, revision = await load(self._client, prefix(service))
+            # One instance per claim is watched. Each announcer chooses at random, so that the exit of one instance
+            # wakes only a few announcers.
+            instances = sorted(table, key=lambda _: random.random())
+            listed_by = {
+                claims_prefix(service) + f"{route}/".encode(): key
+                for key, instance in instances
+                for route in instance.routes
+            }
+            if unlisted := [key for key in claims if key not in listed_by][:MAX_ROUTES]:
+                # An instance that is announced in the meantime may rely on the claim.
+                unchanged = Compare.mod_revision(prefix(service), prefix=True) < revision + 1
+                if (await self._client.txn([unchanged], [Op.delete(key) for key in unlisted])).succeeded:
+                    log.info(
+                        "deleted claims that no instance lists: %s",
+                        b" ".join(unlisted).decode(errors="replace"),
+                    )
+                    return
+            else:
+                watched_keys = {listed_by[key] for key in claims}
+                if len(watched_keys) > KEY_WATCHES_MAX:
+                    await wait_event(
+                        self._client, "ANY", prefix(service), revision + 1, prefix=True, among=watched_keys
+                    )
+                else:
+                    await race(*(wait_event(self._client, "ANY", key, revision + 1) for key in watched_keys))
 
     async def _foreign_owners(self) -> dict[Route, str]:
         """Returns the instance's routes that another service owns, each with that service."""
