@@ -26,6 +26,7 @@ jobs:
           - takeover
           - abuse
           - routing
+          - availability
           - python
           - console
           - compiled

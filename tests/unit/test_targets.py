@@ -78,7 +78,7 @@ def ci_targets(tmp_path):
 def test_the_ci_jobs_share_only_the_environment_and_together_run_everything(ci_targets):
     source, wheel = map(ci_targets, matrix_of("ci")["job"])
     assert {"demo", "test"} <= source
-    assert "test-wheel" in wheel
+    assert {"test-wheel", "test-availability"} <= wheel
     assert source & wheel == {"venv", "conda-programs"}
     assert source | wheel == ci_targets()
 

@@ -99,6 +99,7 @@ RUNS = {
 }
 RUN_ELSEWHERE = {
     "tests.system.installed",  # by `make test-install`
+    "tests.system.availability",  # by `make test-availability`
     "tests.system.with_wheel",  # by `make test-wheel`
     "tests.simulation.raft.page",  # by test_the_pages_of_the_site_are_built
     "tools.site",  # likewise

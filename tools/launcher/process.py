@@ -237,9 +237,11 @@ class Programs:
     The programs inherit the environment. Each has its own session, so that Ctrl-C reaches only this process.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, log_directory: Path | None = None) -> None:
+        """The programs' logs are kept only if `log_directory` is given."""
         self._programs: list[Program] = []
         self._logs = tempfile.TemporaryDirectory(prefix="kvstore-logs-")
+        self._log_directory = log_directory or Path(self._logs.name)
 
     async def __aenter__(self) -> Programs:
         return self
@@ -258,7 +260,7 @@ class Programs:
         self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None
     ) -> Program:
         """Starts a command. `environment` has additional variables."""
-        log_path = Path(self._logs.name, f"{len(self._programs)}.log")
+        log_path = self._log_directory / f"{len(self._programs)}-{re.sub('[^a-z0-9]', '-', name)[:30]}.log"
         return self.start_process(Process(name, "", command, log_path), environment)
 
     def start_process(self, process: Process, environment: Mapping[str, str] | None = None) -> Program:

@@ -14,7 +14,7 @@ BIN = Path(sys.executable).parent
 """The directory of the programs in the virtual environment."""
 VENV_PROGRAMS = {
     **dict.fromkeys(("django-admin", "envoy", "gunicorn", "kvctl", "kvstore", "uvicorn"), "venv"),
-    **dict.fromkeys(("traefik", "weed"), "conda-programs"),
+    **dict.fromkeys(("compose", "traefik", "weed"), "conda-programs"),
 }
 """The make target that installs each program into BIN."""
 PACKAGE_LIST = Path(__file__).parents[1] / "system-packages.txt"

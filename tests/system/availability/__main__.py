@@ -1,0 +1,125 @@
+"""Runs rows of the availability table on a compiled wheel, and exits with status 1 unless all are as expected.
+
+    python -m tests.system.availability --wheel dist/kvctl-*.whl restart-one 'cut-*'
+    python -m tests.system.availability --release 70925d2f
+
+With STAND_IN=1, a fake engine replaces Docker in the rows that only use `docker restart`.
+"""
+
+import argparse
+import datetime
+import fnmatch
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from tests.compat.previous.builds import ROOT, Build, export
+from tests.system import with_wheel
+from tests.system.availability import table
+from tests.system.availability.rows import ROWS
+from tools.launcher.hosts import OWN_NAMESPACES, require_namespaces
+from tools.launcher.programs import NO_SLOW_LEADER_TRANSFER, MissingRequirement, clean_environment
+
+ROW_LIMIT_S = 300
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("rows", nargs="*", metavar="ROW", help="a name or a pattern (default: all rows)")
+    product = parser.add_mutually_exclusive_group(required=True)
+    product.add_argument("--wheel", type=Path, help="a compiled wheel of this checkout")
+    product.add_argument("--release", metavar="COMMIT", help="a commit, which is compiled once into .cache")
+    parser.add_argument(
+        "--jobs", type=int, default=os.cpu_count(), help="concurrent rows (default: one per core)"
+    )
+    parser.add_argument("--record", action="store_true", help="publish the results in docs/")
+    arguments = parser.parse_args()
+    if unknown := [pattern for pattern in arguments.rows if not fnmatch.filter(ROWS, pattern)]:
+        parser.error(f"no row matches {unknown[0]!r}; the rows are {', '.join(ROWS)}")
+    if arguments.record and (arguments.release or arguments.rows or os.environ.get("STAND_IN")):
+        parser.error("--record needs all rows, a wheel of this checkout and a real engine")
+    return arguments
+
+
+def build_release(commit):
+    """Returns the source tree and the compiled wheel of a commit."""
+    full_id = subprocess.check_output(["git", "rev-parse", "--verify", commit], cwd=ROOT, text=True).strip()
+    tree = ROOT / ".cache" / f"release-{full_id}"
+    if not any(tree.glob("dist/*.whl")):
+        print(f"Compiling {commit}, which takes a few minutes.", flush=True)
+        shutil.rmtree(tree, ignore_errors=True)
+        export(full_id, tree)
+        pip = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir=dist", "."]
+        subprocess.run(pip, cwd=tree, check=True)
+    return tree, next(tree.glob("dist/*.whl"))
+
+
+def run_row(name, product, directory):
+    """Runs a row, prints its result and returns it. The row's files are kept only if the result is unexpected."""
+    directory.mkdir()
+    command = [sys.executable, "-m", f"{__package__}.one_row", name, product.tree, product.bin, directory]
+    # The members run with their real defaults.
+    environment = {
+        name: value for name, value in clean_environment().items() if name not in NO_SLOW_LEADER_TRANSFER
+    }
+    with (directory / "row.log").open("w") as log:
+        limit = ["timeout", "--signal=KILL", str(ROW_LIMIT_S)]
+        subprocess.run([*limit, *OWN_NAMESPACES, *command], cwd=ROOT, env=environment, stdout=log, stderr=log)
+    file, unfinished = directory / "result.json", {"cells": {}, "error": "the row did not finish"}
+    result = json.loads(file.read_text()) if file.exists() else unfinished
+    violations = table.violations(name, result)
+    lines = [table.summary(name, result), *(f"  FAILED: {text}" for text in violations)]
+    if violations:
+        lines.append(f"  logs: {directory}")
+    else:
+        shutil.rmtree(directory)
+    print("\n".join(lines), flush=True)
+    return result
+
+
+def record(results, wheel):
+    version, today = wheel.name.split("-")[1], datetime.date.today()
+    source = f"version {version} with its unreleased changes" if is_unreleased() else f"version {version}"
+    contents = {"source": f"{source}, on {os.cpu_count()} cores ({today})", "rows": results}
+    table.RECORD.write_text(json.dumps(contents, indent=1) + "\n")
+    table.PAGE.write_text(table.page(contents))
+
+
+def is_unreleased():
+    return "\n## Unreleased\n" in (ROOT / "CHANGELOG.md").read_text()
+
+
+def main():
+    arguments = parse_arguments()
+    try:
+        require_namespaces()
+    except MissingRequirement as problem:
+        return str(problem)
+    names = [name for name in ROWS if any(fnmatch.fnmatch(name, one) for one in arguments.rows or ["*"])]
+    tree, wheel = build_release(arguments.release) if arguments.release else (ROOT, arguments.wheel)
+    directory = Path(tempfile.mkdtemp(prefix="rows-"))
+    directory.chmod(0o755)  # `kvctl up` runs its proxy as another user.
+    python = with_wheel.install(wheel, directory / "venv")
+    if subprocess.run([python, "-c", with_wheel.IS_COMPILED_WHEEL], cwd=directory).returncode:
+        return f"{wheel} is not a compiled wheel: `tools/install-packages build` installs the compiler"
+    product = Build(tree, python.parent)
+    with ThreadPoolExecutor(arguments.jobs) as pool:
+        results = dict(zip(names, pool.map(lambda name: run_row(name, product, directory / name), names)))
+    if failed := [name for name in names if table.violations(name, results[name])]:
+        return f"{len(failed)} of {len(names)} rows are not as expected: {' '.join(failed)}"
+    if arguments.record:
+        record(results, wheel)
+    shutil.rmtree(directory)
+    print("All rows are as expected.")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

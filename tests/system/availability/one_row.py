@@ -1,0 +1,39 @@
+"""Runs one row, and writes its result as JSON. __main__.py starts this program in new namespaces.
+
+Usage: python -m tests.system.availability.one_row NAME TREE BIN DIRECTORY
+"""
+
+import asyncio
+import contextlib
+import json
+import sys
+import traceback
+from pathlib import Path
+
+from tests.compat.previous.builds import Build
+from tests.system.availability.rows import ROWS
+from tools.launcher.process import Programs
+
+
+async def run(row, product, directory):
+    """Returns the row's result, as table.py describes it. The programs' output goes to `directory`."""
+    result = {"cells": {}}
+    async with contextlib.AsyncExitStack() as stack:
+        programs = await stack.enter_async_context(Programs(directory))
+        site = row.site(product, directory, programs, stack)
+        try:
+            await row.event(site)
+        except Exception as error:
+            traceback.print_exc()
+            result["error"] = f"{type(error).__name__}: {error}".splitlines()[0]
+        result["cells"] = await site.finish()
+    return result
+
+
+def main(name, tree, programs, directory):
+    result = asyncio.run(run(ROWS[name], Build(Path(tree), Path(programs)), Path(directory)))
+    Path(directory, "result.json").write_text(json.dumps(result))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
