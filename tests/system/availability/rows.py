@@ -79,6 +79,7 @@ async def restart(server, *names):
     for _ in range(ROUNDS):
         await server.engine.restart(*names)
         await server.until_served(len(names))
+        await server.settle()
 
 
 @containers(exits(ROUNDS))
@@ -87,7 +88,7 @@ async def restart_one(server):
     await restart(server, "web1")
 
 
-@containers(exits(ROUNDS))
+@containers(exits(2 * ROUNDS))  # A visitor may reach the exiting process twice.
 async def restart_one_slow_exit(server):
     """The same, if the port closes 0.1 s after the connections."""
     (server.switches / "slow-exit").touch()

@@ -46,7 +46,7 @@ class Site:
         for column, address in addresses.items():
             self.columns[column] = await self._traffic.enter_async_context(Visitors(address).running())
         await self.until_served(instance_count)
-        assert await self._settle(), "the site fails before the event"
+        assert await self.settle(), "the site fails before the event"
         for visitors in self.columns.values():
             visitors.forget()
 
@@ -57,7 +57,7 @@ class Site:
     async def finish(self):
         """Stops the traffic once the site has recovered. Returns the result of each column, as table.py describes."""
         since = time.monotonic()
-        await self._settle()
+        await self.settle()
         await self._traffic.aclose()
         results = {}
         for column, visitors in self.columns.items():
@@ -71,7 +71,7 @@ class Site:
             }
         return results
 
-    async def _settle(self):
+    async def settle(self):
         """Waits until all columns serve their visitors. Returns False if that takes more than RECOVERY_S."""
         since = time.monotonic()
         try:

@@ -17,7 +17,7 @@ IDEMPOTENT_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS", "PUT", "DELETE"
 WINDOW_S: Final = 10
 MAX_DELIVERIES: Final = 2
 """How often a request may reach an application. The request itself may be what crashes each instance that gets it.
-An instance that was stopped on purpose does not count."""
+Exchange.forgive() makes an exception for planned stops."""
 
 
 class Fault(StrEnum):

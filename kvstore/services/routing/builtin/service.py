@@ -6,7 +6,7 @@ What happens to a request:
 - No connection to an instance: the next one is tried, whatever the method, because nothing was sent.
 - Connection reset before the response began: another instance is tried if the method is idempotent and the body can be
   sent again. The request may have been delivered, so it is repeated only once (Exchange.may_repeat).
-- If that fails too, but one of the instances was stopped on purpose (planned_stops.py), the request starts over.
+- If that fails too, but one of the instances was stopped on purpose (planned_stops.py), a GET starts over.
 - Both kinds of retries need budget (retry.py), and no instance is tried twice.
 - The connect timeout only serves to fail over. The last candidate, which may be an instance that was passed over for
   being slow to accept, has as long to accept as to respond.
@@ -36,7 +36,7 @@ from kvstore.services.routing.builtin.holding.listed import RouteState
 from kvstore.services.routing.builtin.holding.resolver import Failure, Forward, Reject
 from kvstore.services.routing.builtin.listings import Listings
 from kvstore.services.routing.builtin.planned_stops import PlannedStops, run_of
-from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
+from kvstore.services.routing.builtin.retry import Fault, RetryBudget
 from kvstore.services.routing.builtin.route_options import slash_location
 from kvstore.services.routing.builtin.upstreams import LOOP_DETECTED, Timeouts, Upstream
 from kvstore.services.routing.candidates import listed_path
@@ -48,7 +48,7 @@ from kvstore.shared.system.own_ports import OwnPorts
 SESSION_CONNECT_S: Final = 3.5
 """The seconds for which a session waits for its instance to accept. TCP repeats a dropped SYN after 1 s and 3 s."""
 STOP_REPORT_S: Final = 1.0
-"""The most seconds for which a 502 waits for the report that a container was stopped on purpose. The report passes
+"""The most seconds for which a 502 waits to learn why a container has exited. The report of a planned stop passes
 through the engine, the announcer and the store, so it arrives after the connection has broken."""
 GATEWAY_ERRORS: Final = frozenset((502, 503, 504))  # statuses that count as failures of the instance
 FAILURES: Final = {
@@ -233,12 +233,14 @@ class ServiceProxy:
             return Failure(forward)
         status, problem = FAILURES[fault]
         text, detail = f"{self.service} {problem}", f"(instances tried: {len(tried)}); {detail}"
+        is_running = False
         for reset_upstream in reset_upstreams:
             # An instance that is still running has failed this very request, and must not get it again.
             if are_all_down and reset_upstream.is_listed_as_ready():
-                are_all_down = not await reset_upstream.accepts_connections()
+                is_running = await reset_upstream.accepts_connections()
+                are_all_down = not is_running
         if not are_all_down:
-            if await self._forgive_planned_stops(exchange, fault):
+            if fault is not Fault.TIMEOUT and await self._forgive_planned_stops(exchange, is_running):
                 return await self._try_instances(exchange, forward)
             log.warning("%d: %s %s", status, text, detail)
             exchange.reject(status, text)
@@ -249,22 +251,24 @@ class ServiceProxy:
         self._refusing_since = self._refusing_since or now
         return Failure(forward, refusal, self._refusing_since)
 
-    async def _forgive_planned_stops(self, exchange: Exchange, fault: Fault) -> bool:
-        """Removes a repeatable request's deliveries to instances that were stopped on purpose, and returns whether
-        there were any. Only containers report their stops, and a report precedes the instance's removal."""
-        if not may_retry(fault, exchange.request.method, is_body_replayable=exchange.is_replayable):
+    async def _forgive_planned_stops(self, exchange: Exchange, is_running: bool) -> bool:
+        """Forgets a GET's delivery to a container that was stopped on purpose, and returns whether there was one.
+        The report of a container that has exited is awaited, unless the last instance is known to be running. That
+        report precedes the instance's removal."""
+        if exchange.request.method not in ("GET", "HEAD") or not exchange.is_replayable:
             return False
-        containers = {run_of(instance) for instance in exchange.deliveries if instance.name}
-        if not containers:
-            return False
-        deadline = time.monotonic() + STOP_REPORT_S
-        while not any(self._planned_stops.include(instance) for instance in exchange.deliveries):
+        if exchange.forgive(self._planned_stops):
+            return True
+        deadline, exited = time.monotonic() + STOP_REPORT_S, set()
+        containers = {run_of(one) for one in exchange.deliveries if one.name and not is_running}
+        for upstream in list(self.balancer.candidates()) if containers else []:
+            run = run_of(upstream.instance)
+            if run in containers and not await upstream.is_listening():
+                exited.add(run)
+        while not exchange.forgive(self._planned_stops):
             listed = {run_of(upstream.instance) for upstream in self.balancer.candidates()}
-            if containers.isdisjoint(listed) or not await self._await_update(deadline):
+            if exited.isdisjoint(listed) or not await self._await_update(deadline):
                 return False
-        exchange.deliveries = tuple(
-            one for one in exchange.deliveries if not self._planned_stops.include(one)
-        )
         return True
 
     async def _await_update(self, deadline: float) -> bool:

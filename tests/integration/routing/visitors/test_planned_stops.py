@@ -1,4 +1,4 @@
-"""A GET survives any number of planned stops, and still reaches at most two instances that are not stopped."""
+"""A GET survives a planned stop of every replica, and still reaches at most two instances that are not stopped."""
 
 import asyncio
 import contextlib
@@ -8,35 +8,36 @@ import pytest
 
 from tests.support.depth import scaled
 from tests.support.routing.instances import local_proxy, read_head
-from tests.support.tcp_server import tcp_server
 from tools.launcher.waiting import until
 
 OK = b"HTTP/1.1 204 No Content\r\n\r\n"
 
 
 class Replicas:
-    """Containers that end in the given ways, one for each request that they receive. Further requests succeed."""
+    """Containers that exit in the given ways, one for each request that they receive. Further requests succeed."""
 
-    def __init__(self, stack, local, endings):
-        self._stack, self._local, self.endings, self.received = stack, local, list(endings), []
-        self._run_count = 0
+    def __init__(self, local, endings):
+        self._local, self._endings, self._run_count = local, list(endings), 0
+        self.servers, self.received = [], []
 
     async def start(self, name):
-        has_ended = False
-
         async def serve(reader, writer):
-            nonlocal has_ended
-            with contextlib.suppress(asyncio.IncompleteReadError):
+            with (
+                contextlib.closing(writer),
+                contextlib.suppress(asyncio.IncompleteReadError, ConnectionError),
+            ):
                 await read_head(reader)
-                if has_ended or not self.endings:
-                    return writer.write(b"" if has_ended else OK)
-                ending, has_ended = self.endings.pop(0), True
-                self.received.append(ending)
+                if not self._endings:
+                    return writer.write(OK)
+                self.received.append((name, self._endings.pop(0)))
+                server.close()
                 writer.close()
-                await self._report(name, ending)
+                await self._report(*self.received[-1])
 
-        address = await self._stack.enter_async_context(tcp_server(serve))
+        server = await asyncio.start_server(serve, "127.0.0.1", 0)
+        self.servers.append(server)
         self._run_count += 1
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         self._local.announce(name, address, name=name, since_ms=self._run_count)
 
     async def _report(self, name, ending):
@@ -45,38 +46,50 @@ class Replicas:
         if ending != "crash":
             self._local.proxy.options.planned_stops.add(self._local.instances[name])
         self._local.withdraw(name)
-        await self.start(name)
+        if ending != "final stop":
+            await self.start(name)
 
 
 async def visit(endings, replica_count, method="GET", hold_s=60.0):
-    """Returns the status of one request, and the endings that it has met."""
-    async with contextlib.AsyncExitStack() as stack:
-        local = await stack.enter_async_context(local_proxy(hold_s=hold_s))
-        replicas = Replicas(stack, local, endings)
+    """Returns the status of one request, and the name and the ending of each container that has failed it."""
+    async with local_proxy(hold_s=hold_s) as local:
+        replicas = Replicas(local, endings)
         for name in "abcde"[:replica_count]:
             await replicas.start(name)
         async with local.client.request(method, "/") as response:
-            await until(lambda: len(local.instances) == replica_count)
-            return response.status, replicas.received
+            restart_count = sum(ending != "final stop" for _, ending in replicas.received)
+            await until(lambda: len(replicas.servers) == replica_count + restart_count)
+        for server in replicas.servers:
+            server.close()
+        return response.status, replicas.received
+
+
+def counted(received):
+    """Returns how many deliveries count: all but the first planned stop of each replica."""
+    return len(received) - len({name for name, ending in received if ending != "crash"})
 
 
 @pytest.mark.parametrize("seed", range(scaled(40)))
-async def test_only_crashes_use_up_the_deliveries(seed):
+async def test_one_planned_stop_of_each_replica_costs_no_delivery(seed):
     random = Random(seed)
     endings = random.choices(["stop", "late stop", "crash"], k=random.randint(1, 6))
-    status, received = await visit(endings, random.randint(2, 5))
-    if endings.count("crash") < 2:
-        assert (status, received) == (204, endings)
+    status, received = await visit(endings, random.randint(1, 5))
+    if status == 204:
+        assert len(received) == len(endings) and counted(received) < 2
     else:
-        assert (status, received.count("crash"), received[-1]) == (502, 2, "crash")
+        assert (status, counted(received), counted(received[:-1])) == (502, 2, 1), received
 
 
-async def test_a_proxy_that_holds_no_requests_repeats_them_too():
-    assert await visit(["stop"] * 4, 5, hold_s=0.0) == (204, ["stop"] * 4)
+@pytest.mark.parametrize("hold_s", [0.0, 60.0])
+async def test_a_get_survives_the_stops_of_all_other_replicas(hold_s):
+    status, received = await visit(["final stop"] * 4, 5, hold_s=hold_s)
+    assert (status, len(received)) == (204, 4)
 
 
-async def test_a_post_is_not_repeated_after_a_planned_stop():
-    assert await visit(["stop"], 2, "POST") == (502, ["stop"])
+@pytest.mark.parametrize(("method", "delivery_count"), [("POST", 1), ("DELETE", 2)])
+async def test_other_methods_get_no_further_attempt(method, delivery_count):
+    status, received = await visit(["stop"] * 3, 3, method)
+    assert (status, len(received)) == (502, delivery_count)
 
 
 async def test_a_container_that_keeps_running_gets_no_further_delivery():
