@@ -41,6 +41,7 @@ from kvstore.member.peers.messages import NoticeHandler, PeerMessage, RequestHan
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver, DriverOptions
 from kvstore.member.replication.hold_report import HoldReport
+from kvstore.member.replication.lag import LagMonitor
 from kvstore.member.replication.large_deletions import LargeDeletions
 from kvstore.member.replication.lease_clock import LeaseClock
 from kvstore.member.replication.lease_expiry import LeaseExpiry
@@ -51,7 +52,7 @@ from kvstore.member.replication.recovery import Start
 from kvstore.member.replication.slow_leader import SlowLeader
 from kvstore.member.replication.state_comparison import StateComparison
 from kvstore.member.settings.config import Config
-from kvstore.member.state.expiry_hold import ExpiryHold
+from kvstore.member.state.hold_factory import HoldFactory
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.wal.writer import WalWriter
 from kvstore.rpc import Methods
@@ -90,6 +91,7 @@ class Member:
     driver: Driver
     lease_manager: LeaseManager
     hold_report: HoldReport
+    lag: LagMonitor
     large_deletions: LargeDeletions
     member_changes: MemberChanges
     delays: MemberDelays
@@ -110,6 +112,7 @@ class Member:
             PeerMessage.FOLLOWER_NEEDS: self.driver.trimmer.noticed,
             PeerMessage.RENEWALS_DELAYED: self.lease_manager.clock.noticed,
             PeerMessage.HELD_INSTANCES: self.hold_report.noticed,
+            PeerMessage.APPLIED: self.lag.noticed,
             PeerMessage.BAD_COPY: self._bad_copy_reported,
             **self.comparison.handlers(),
         }
@@ -146,6 +149,7 @@ class Member:
         self.lease_manager.clock.tick(late_s)
         self.lease_manager.tick()
         self.hold_report.tick()
+        self.lag.tick()
         self.watches.tick()
         self.require_leader.tick()
         self.member_changes.tick()
@@ -253,6 +257,7 @@ def assemble(
         end_instance=InstanceExpiry(machine, hints, delayed_proposals).propose,
     )
     hold_report = HoldReport(driver, peers, now=clock.now)
+    lag = LagMonitor(driver, peers, now=clock.now, election_timeout_s=options.election_timeout_s)
     lease_manager = LeaseManager(
         driver,
         machine,
@@ -262,7 +267,13 @@ def assemble(
         now=clock.now,
         call_later=clock.call_later,
         timeout_s=timeout_s,
-        new_hold=lambda: ExpiryHold(config.max_expiry_hold_s, is_inherited=hold_report.was_holding),
+        new_hold=HoldFactory(
+            machine,
+            config.max_expiry_hold_s,
+            was_holding=lambda: hold_report.was_holding,
+            now=clock.now,
+            on_turn=driver.on_turn,
+        ).new_hold,
     )
     member_changes = MemberChanges(
         driver,
@@ -314,17 +325,20 @@ def assemble(
         **QuotaService(context).methods(),
         **ChangesService(context).methods(),
         **ClusterService(context, member_changes).methods(),
-        **MaintenanceService(context, defragment, lambda: hold_report.held_count).methods(),
+        **MaintenanceService(
+            context, defragment, lambda: hold_report.held_count, lag.members_behind
+        ).methods(),
         **AuthService(context, passwords, background, lease_clock).methods(),
         **SnapshotService(context).methods(),
         **HealthService().methods(),
         **ClientUsageService(context).methods(),
     }
-    require_leader = RequireLeaderInterceptor(context)
+    require_leader = RequireLeaderInterceptor(context, lag)
     return Member(
         driver,
         lease_manager,
         hold_report,
+        lag,
         large_deletions,
         member_changes,
         delays,

@@ -22,7 +22,7 @@ MEMBER = SHARED | {
     *("kvstore.transport", "raft"),
 }
 STATE = MEMBER | {"kvstore.member.state"}
-STATE_MODULES = ("lessor", "expiry_hold", "sessions")
+STATE_MODULES = ("lessor", "expiry_hold", "replacements", "sessions")
 STATE_LAYERS = ("apply", "auth", *STATE_MODULES, "mvcc", "watch", "storage", "encoding")  # the top one first
 REPLICATION = STATE | {"kvstore.member.wal", "kvstore.member.peers", "kvstore.member.replication"}
 API = REPLICATION | {"kvstore.member.api", "kvstore.member.settings", "kvstore.member.snapshot"}

@@ -9,13 +9,21 @@ an instance returns  One address may stand for many hosts, behind NAT or a proxy
 A *host* is the address from which announcers connect. An instance *returns* when it reconnects or renews late. A hold
 outlasts its cause by at most AHEAD_S. Only a mass silence holds an instance whose announcer has probably exited.
 Ordinary leases are never held, because a client may be waiting for a lock.
+
+Two exceptions end a hold that would keep a dead instance alongside a live one:
+
+replacements         A mass silence holds an instance with enough replacements (replacements.py) for only AHEAD_S,
+                     which restart whenever a held instance returns. The removed instance's host still counts as late.
+a contested name     A late instance is not held once another announcer has asked for its name. It keeps its TTL.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Final
 
+from kvstore.member.state.replacements import Replacements, RoleOf, no_role
 from kvstore.member.state.sessions import host_of
 
 SILENT_HOSTS_MIN: Final = 3
@@ -51,10 +59,15 @@ class _Host:
         self.reconnected_at = -math.inf
         self.renewed_late_at = -math.inf
         self.held_until = -math.inf
+        # If an instance was removed early in a mass silence, the host counts as late until this time or its return.
+        # Otherwise the silence would seem to end, and the instances without replacements would expire.
+        self.missing_until = -math.inf
         self.late_after_s = 0.0  # the least value of all instances, or 0 if it must be computed again
 
     def is_late(self, now: float) -> bool:
         """Returns whether a renewal is overdue, and no instance of the host has renewed in its place."""
+        if now < self.missing_until or not self.instances:
+            return True
         if not self.late_after_s:
             self.late_after_s = min([instance.late_after_s for instance in self.instances.values()])
         return now > self.heard_at + self.late_after_s
@@ -71,18 +84,31 @@ class _Instance:
         self.late_at = math.inf
         # A delayed request may come from a stream that its announcer has given up, and closes within one TTL.
         self.may_close_until = -math.inf
+        self.is_disconnected = False
+        self.is_contested = False  # another announcer has asked for the late instance's name
 
 
 class ExpiryHold:
     """Decides for how long an overdue instance stays. `max_s` is the most seconds beyond its deadline.
-    `is_inherited` says that the previous leader was holding instances."""
+    `is_inherited` says that the previous leader was holding instances, and `missing_hosts` are the hosts whose
+    instances that leader removed meanwhile."""
 
-    def __init__(self, max_s: float = 0.0, *, is_inherited: bool = False) -> None:
+    def __init__(
+        self,
+        max_s: float = 0.0,
+        role_of: RoleOf = no_role,
+        *,
+        is_inherited: bool = False,
+        missing_hosts: Sequence[int] = (),
+    ) -> None:
         self.is_inherited = is_inherited and max_s > 0
         self._max_s = max_s
         self._instances: dict[int, _Instance] = {}  # by lease ID
         self._hosts: dict[int, _Host] = {}
         self._limits: dict[int, float] = {}  # for each held lease, when it expires at the latest
+        self._replacements = Replacements(role_of)
+        self._inherited_hosts = list(missing_hosts) if self.is_inherited else []  # until the first check()
+        self._held_returned_at = -math.inf  # when a held instance last returned
         self._returns_until = -math.inf  # the end of the hold that returning hosts have caused
         self._silence_until = -math.inf  # the end of the hold that a mass silence has caused
         self._silent_since = math.inf
@@ -93,9 +119,14 @@ class ExpiryHold:
         """The number of instances that are past their deadline and held."""
         return len(self._limits)
 
+    def identify(self, lease_id: int, key: bytes) -> None:
+        """Records the key of an announced instance, or b"" if the key is unknown."""
+        self._replacements.add(lease_id, key)
+
     def heard(self, lease_id: int, session: int, ttl_ms: int, now: float) -> None:
         """Records that an instance was announced or renewed."""
-        self._limits.pop(lease_id, None)
+        if self._limits.pop(lease_id, None) is not None:
+            self._held_returned_at = now
         instance = self._instances.get(lease_id)
         has_reconnected = instance is not None and instance.session != session
         is_late = instance is not None and not has_reconnected and now > instance.late_at
@@ -103,6 +134,11 @@ class ExpiryHold:
             instance = self._track(lease_id, session, ttl_ms)
         host = instance.host
         instance.late_at, host.heard_at = now + instance.late_after_s, now
+        instance.is_disconnected, instance.is_contested = False, False
+        if (
+            now < host.missing_until
+        ):  # The host has returned, although it may have no lease left to reconnect to.
+            host.missing_until, has_reconnected = -math.inf, not is_late
         if has_reconnected or is_late or now < self._silence_until:
             instance.may_close_until = now + ttl_ms / 1000
         if not (has_reconnected or is_late):
@@ -120,6 +156,7 @@ class ExpiryHold:
     def inherit(self, lease_id: int, session: int, ttl_ms: int, now: float) -> None:
         """Keeps holding an instance whose stream may have closed because of the silence that caused the hold."""
         self.heard(lease_id, session, ttl_ms, now)
+        self._instances[lease_id].is_disconnected = True
         self._limits[lease_id] = now + ttl_ms / 1000 + self._max_s
 
     def _track(self, lease_id: int, session: int, ttl_ms: int) -> _Instance:
@@ -136,26 +173,40 @@ class ExpiryHold:
             host = instance.host
             del host.instances[lease_id]
             host.late_after_s = 0.0
-            if not host.instances:
+            if not host.instances and host.missing_until <= self._checked_at:
                 del self._hosts[host_of(instance.session)]
 
     def disconnected(self, lease_id: int, now: float) -> None:
         """Records that an instance's stream has closed. Unless the instance is late or has just returned, its
         announcer has probably exited, and its silence says nothing about the network."""
         instance = self._instances.get(lease_id)
-        if instance is not None and instance.may_close_until < now <= instance.late_at:
-            self._untrack(lease_id)
+        if instance is not None:
+            instance.is_disconnected = True
+            if instance.may_close_until < now <= instance.late_at:
+                self._untrack(lease_id)
+
+    def contest(self, lease_id: int) -> bool:
+        """Records that another announcer has asked for an instance's name. If the instance was late at the last
+        check(), it is not held until it has renewed. Returns whether this ends a hold in progress."""
+        instance = self._instances.get(lease_id)
+        if instance is None or self._checked_at <= instance.late_at:
+            return False
+        instance.is_contested = True
+        return lease_id in self._limits
 
     def forget(self, lease_id: int) -> None:
         """Records that an instance was removed."""
         self._limits.pop(lease_id, None)
         self._untrack(lease_id)
+        self._replacements.remove(lease_id)
 
     def check(self, now: float) -> None:
         """Counts the late hosts. This must be called regularly, and before extended_deadline()."""
         if now < self._checked_at + CHECK_INTERVAL_S:
             return
         self._checked_at = now
+        self._replacements.discard_counts()
+        self._update_missing_hosts(now)
         late_count = 0
         for host in self._hosts.values():
             late_count += host.is_late(now)
@@ -166,14 +217,43 @@ class ExpiryHold:
         else:
             self._silent_since = math.inf
 
+    def _update_missing_hosts(self, now: float) -> None:
+        """Adds the missing hosts of the previous leader, and drops the hosts that have been missing for too long."""
+        for host_id in self._inherited_hosts:
+            if host_id not in self._hosts:
+                self._hosts[host_id] = _Host()
+                self._hosts[host_id].missing_until = now + self._max_s
+        self._inherited_hosts.clear()
+        gone = [key for key, host in self._hosts.items() if not host.instances and host.missing_until <= now]
+        for host_id in gone:
+            del self._hosts[host_id]
+
     def extended_deadline(self, lease_id: int, deadline: float, now: float) -> float:
         """Returns the new deadline of an overdue instance. The instance expires unless the result is after `now`."""
         instance = self._instances.get(lease_id)
-        until = self._silence_until
-        if instance is not None:
-            until = max(until, self._returns_until, instance.host.held_until)
         limit = self._limits.pop(lease_id, deadline + self._max_s)
-        if min(until, limit) <= now:
-            return deadline
-        self._limits[lease_id] = limit
-        return min(until, limit)
+        until = now
+        if now < limit and (instance is None or not instance.is_contested):
+            until = self._held_by_silence_until(lease_id, limit - self._max_s, now)
+            if instance is not None:
+                until = max(until, self._returns_until, instance.host.held_until)
+        if until > now:
+            self._limits[lease_id] = limit
+            return min(until, limit)
+        if instance is not None and now < self._silence_until and instance.host.is_late(now):
+            instance.host.missing_until = max(instance.host.missing_until, limit)
+        return deadline
+
+    def _held_by_silence_until(self, lease_id: int, overdue_at: float, now: float) -> float:
+        """Returns until when a mass silence holds an instance whose TTL or grace period ended at `overdue_at`."""
+        replaceable_at = max(overdue_at, self._held_returned_at) + AHEAD_S
+        if now < replaceable_at:
+            return min(self._silence_until, replaceable_at)
+        if now < self._silence_until and self._replacements.are_enough(lease_id, self._is_on_time):
+            return now
+        return self._silence_until
+
+    def _is_on_time(self, lease_id: int) -> bool:
+        """Returns whether an instance has an open stream, and was not late at the last check()."""
+        instance = self._instances.get(lease_id)
+        return instance is not None and not instance.is_disconnected and self._checked_at <= instance.late_at

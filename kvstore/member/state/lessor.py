@@ -25,6 +25,8 @@ from typing import Final
 from kvstore import errors
 from kvstore.member.state.encoding.records import LEASE_KEYS, LEASES
 from kvstore.member.state.expiry_hold import ExpiryHold
+from kvstore.member.state.replacements import instance_key
+from kvstore.member.state.sessions import host_of
 from kvstore.member.state.storage.tables import ID, Tables
 from kvstore.pb.internal_pb2 import LeaseRecord
 from kvstore.shared.scheduler import Budget, Job, Scheduler, blocking_scheduler
@@ -105,6 +107,8 @@ class Lessor:
         """While this member is being promoted: the IDs of the leases that have no deadline yet."""
         self._checkpoints = LeaseCheckpoints(self._leases.get)
         self.hold = ExpiryHold()  # empty unless this member is the leader
+        self.expired_hosts: set[int] = set()
+        """The hosts whose instances have expired since HoldFactory last emptied this set. It is not replicated."""
 
     # Replicated
 
@@ -206,6 +210,7 @@ class Lessor:
             left_s = (
                 min(lease.lifetime_s, lease.remaining_ms / 1000) if lease.remaining_ms else lease.lifetime_s
             )
+            self._identify_instance(lease)
             if lease.grace_ms and self.hold.is_inherited:
                 left_s = lease.ttl_ms / 1000  # This leader needs most of a TTL to notice a silence.
                 self.hold.inherit(lease.id, lease.session, lease.ttl_ms, now)
@@ -243,9 +248,25 @@ class Lessor:
             if lease.grace_ms and lease.deadline is not None:
                 due = min(due, lease.deadline)
             self._set_deadline(lease, due)
+            self._identify_instance(lease)
             self._inform_hold(lease, now)
             self._checkpoints.schedule(lease)
         self.unscheduled = []
+
+    def contest(self, lease: Lease) -> None:
+        """Ends the hold of a late instance, because another announcer has asked for its name. The next tick() reports
+        the instance if its TTL has passed. This has no effect on a follower, or on the replicated state."""
+        if self.leading and self.hold.contest(lease.id):
+            self._set_deadline(lease, 0.0)
+
+    def note_expiry(self, lease: Lease) -> None:
+        """Records the host of an instance that has expired, in case this member is elected during a hold."""
+        if lease.session:
+            self.expired_hosts.add(host_of(lease.session))
+
+    def _identify_instance(self, lease: Lease) -> None:
+        if lease.session:
+            self.hold.identify(lease.id, instance_key(lease.keys))
 
     def _inform_hold(self, lease: Lease, now: float) -> None:
         if lease.grace_ms:

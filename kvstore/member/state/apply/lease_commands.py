@@ -87,6 +87,7 @@ class LeaseCommands:
             for lease_id, session, grant_index in expired_leases:
                 lease = self._lessor.get(lease_id)
                 if lease is not None and lease.session == session and grant_index in (0, lease.grant_index):
+                    self._lessor.note_expiry(lease)
                     yield from self._end_lease(lease_id)
                     self._keyspace.end()  # each lease gets a separate revision
                 if self._keyspace.budget.should_yield():
@@ -138,6 +139,7 @@ class LeaseCommands:
         old_lease_id = before.lease if before is not None else 0
         old_lease = lessor.get(old_lease_id) if old_lease_id != request.lease_id else None
         if old_lease is not None and old_lease.session and not old_lease.grace_ms and not request.take_over:
+            lessor.contest(old_lease)
             raise errors.InstanceTaken  # the stream of another process holds the instance's lease
         lease = lessor.get(request.lease_id)
         if lease is not None and (not lease.session or not self._belongs_to(lease, request)):
