@@ -74,6 +74,7 @@ SELDOM_RUN = [  # compiling these would cost memory and save no measurable time
     *(
         f"kvstore/member/replication/{name}.py"
         for name in (
+            "lag",
             "large_deletions",
             "member_changes",
             "member_delays",

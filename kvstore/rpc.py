@@ -24,6 +24,9 @@ GATEWAY: Final = "grpcgateway-accept"
 """The request metadata that marks a forwarded RPC, as in etcd. The connection's certificate then belongs to the gateway
 or gRPC proxy, so its common name does not identify the user."""
 
+LEAVES_LAGGING_MEMBER: Final = "kvstore-leave-if-behind"
+"""The request metadata that asks a member to end a stream while that member is behind the others. etcd ignores it."""
+
 BACKUP_ROLE = "kvstore:backup"
 """The role that lets a user who may read all keys save snapshots. That permission alone is not enough, because a
 snapshot also contains the password hashes. The role is stored like any other, and has no special meaning to etcd."""

@@ -22,6 +22,7 @@ from kvstore.client.etcd_api import EtcdClient
 from kvstore.client.requests import key_range
 from kvstore.client.results import Event, KeyValue
 from kvstore.client.threads.cancellation import race
+from kvstore.client.transport.heads import Metadata
 from kvstore.client.watch import Resumed, Watch, end_on_resume
 from kvstore.client.watch_state import replacement
 
@@ -34,6 +35,8 @@ log = logging.getLogger(__name__)
 class Follower:
     """Keeps a subclass's state equal to the keys of a prefix. The subclass calls list_keys() and follow() in a loop,
     and decides which errors to retry."""
+
+    watch_metadata: Metadata = ()
 
     def __init__(self, client: EtcdClient, prefix: bytes, check_s: float = CHECK_S) -> None:
         self.client = client
@@ -99,6 +102,7 @@ class Follower:
         watch = self.client.watch(self.prefix, prefix=True, start_revision=self.revision + 1)
         watch.on_resumed = self.resumed
         watch._fails_fast = True  # The subclass reports the error, and retries.
+        watch._metadata = self.watch_metadata
         self._current_watch = watch
         try:
             with contextlib.suppress(Resumed):

@@ -25,6 +25,7 @@ from kvstore.client.rpc.reconnect import reconnecting
 from kvstore.client.threads.cancellation import spawn, stop
 from kvstore.client.threads.pickling import ProcessBound
 from kvstore.client.threads.turns import Turn
+from kvstore.client.transport.heads import Metadata
 from kvstore.client.transport.stream import Stream
 from kvstore.client.watch_state import WatchState, replacement
 from kvstore.pb import etcdserverpb_pb2 as pb
@@ -79,6 +80,7 @@ class Watch(ProcessBound):
         self._was_interrupted = False
         # Whether `wait_for_endpoints=False` also applies after the first connection, for readers that handle an outage.
         self._fails_fast = False
+        self._metadata: Metadata = ()  # sent with each stream
         self._starting: asyncio.Task[None] | None = None  # runs from the entry until the confirmation
         self._may_enter: asyncio.Event | None = None
         self._pending: StartingWatch | None = None  # exists from the entry until the confirmation
@@ -326,7 +328,7 @@ class Watch(ProcessBound):
 
         async def create(endpoint: Endpoint) -> WatchStream:
             self._token = caller.token
-            stream = caller.open_stream(endpoint, WATCH)
+            stream = caller.open_stream(endpoint, WATCH, self._metadata)
             caller.streams.add(stream)
             try:
                 await stream.write(self._state.create_request())

@@ -599,7 +599,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("header", "version", "dbSize", "leader", "raftIndex", "raftTerm", "raftAppliedIndex", "errors", "dbSizeInUse", "isLearner", "storageVersion", "dbSizeQuota", "downgradeInfo", "kvstore_version", "kvstore_held_instances")
+    __slots__ = ("header", "version", "dbSize", "leader", "raftIndex", "raftTerm", "raftAppliedIndex", "errors", "dbSizeInUse", "isLearner", "storageVersion", "dbSizeQuota", "downgradeInfo", "kvstore_version", "kvstore_held_instances", "kvstore_members_behind")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     DBSIZE_FIELD_NUMBER: _ClassVar[int]
@@ -615,6 +615,7 @@ class StatusResponse(_message.Message):
     DOWNGRADEINFO_FIELD_NUMBER: _ClassVar[int]
     KVSTORE_VERSION_FIELD_NUMBER: _ClassVar[int]
     KVSTORE_HELD_INSTANCES_FIELD_NUMBER: _ClassVar[int]
+    KVSTORE_MEMBERS_BEHIND_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     version: str
     dbSize: int
@@ -630,7 +631,20 @@ class StatusResponse(_message.Message):
     downgradeInfo: DowngradeInfo
     kvstore_version: str
     kvstore_held_instances: int
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., version: _Optional[str] = ..., dbSize: _Optional[int] = ..., leader: _Optional[int] = ..., raftIndex: _Optional[int] = ..., raftTerm: _Optional[int] = ..., raftAppliedIndex: _Optional[int] = ..., errors: _Optional[_Iterable[str]] = ..., dbSizeInUse: _Optional[int] = ..., isLearner: _Optional[bool] = ..., storageVersion: _Optional[str] = ..., dbSizeQuota: _Optional[int] = ..., downgradeInfo: _Optional[_Union[DowngradeInfo, _Mapping]] = ..., kvstore_version: _Optional[str] = ..., kvstore_held_instances: _Optional[int] = ...) -> None: ...
+    kvstore_members_behind: _containers.RepeatedCompositeFieldContainer[KvstoreMemberBehind]
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., version: _Optional[str] = ..., dbSize: _Optional[int] = ..., leader: _Optional[int] = ..., raftIndex: _Optional[int] = ..., raftTerm: _Optional[int] = ..., raftAppliedIndex: _Optional[int] = ..., errors: _Optional[_Iterable[str]] = ..., dbSizeInUse: _Optional[int] = ..., isLearner: _Optional[bool] = ..., storageVersion: _Optional[str] = ..., dbSizeQuota: _Optional[int] = ..., downgradeInfo: _Optional[_Union[DowngradeInfo, _Mapping]] = ..., kvstore_version: _Optional[str] = ..., kvstore_held_instances: _Optional[int] = ..., kvstore_members_behind: _Optional[_Iterable[_Union[KvstoreMemberBehind, _Mapping]]] = ...) -> None: ...
+
+class KvstoreMemberBehind(_message.Message):
+    __slots__ = ("ID", "name", "seconds", "needs_snapshot")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
+    ID: int
+    name: str
+    seconds: int
+    needs_snapshot: bool
+    def __init__(self, ID: _Optional[int] = ..., name: _Optional[str] = ..., seconds: _Optional[int] = ..., needs_snapshot: _Optional[bool] = ...) -> None: ...
 
 class DowngradeInfo(_message.Message):
     __slots__ = ("enabled", "targetVersion")

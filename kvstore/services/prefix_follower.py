@@ -16,6 +16,7 @@ from kvstore.client.errors import Compacted, StoreReplaced
 from kvstore.client.follower import Follower
 from kvstore.client.threads.cancellation import race
 from kvstore.client.watch import Watch
+from kvstore.rpc import LEAVES_LAGGING_MEMBER
 from kvstore.services.readiness.retry_backoff import RetryBackoff
 
 RESYNC_S = 60.0
@@ -33,6 +34,7 @@ class PrefixFollower(Follower):
     either raises an exception, the keys are listed again."""
 
     client: Client
+    watch_metadata = ((LEAVES_LAGGING_MEMBER, "true"),)  # Such a member would hide every deployment.
 
     def __init__(
         self,

@@ -1,7 +1,9 @@
-"""Closes the streams of clients that require a leader while this member has none."""
+"""Closes the streams of clients that require a leader while this member has none, and those of routers while this
+member is behind."""
 
 from __future__ import annotations
 
+import math
 from functools import partial
 
 from kvstore import errors
@@ -14,7 +16,16 @@ from kvstore.member.api.stream_wrapper import (
     requires_leader,
 )
 from kvstore.member.replication.election_wait import ElectionWait
-from kvstore.rpc import Methods, StreamCall, StreamHandler, StreamMethod, StreamOpener, UnaryMethod
+from kvstore.member.replication.lag import LagMonitor
+from kvstore.rpc import (
+    LEAVES_LAGGING_MEMBER,
+    Methods,
+    StreamCall,
+    StreamHandler,
+    StreamMethod,
+    StreamOpener,
+    UnaryMethod,
+)
 
 ELECTION_TIMEOUTS_MAX = 3
 
@@ -41,10 +52,16 @@ class RequireLeaderInterceptor:
 
     RPCs that this member serves locally are exempt, because operators use them to diagnose a missing leader. Announce
     is exempt too, because an announced service instance should survive a period without a leader. Closing its stream
-    would start the grace period, after which the instance is removed."""
+    would start the grace period, after which the instance is removed.
 
-    def __init__(self, context: Context) -> None:
+    A stream with the metadata LEAVES_LAGGING_MEMBER is also ended while this member is behind, so that its client tries
+    another member. A new stream is accepted and lasts for a few seconds, because the client may know no other."""
+
+    def __init__(self, context: Context, lag: LagMonitor) -> None:
         self._context = context
+        self._lag = lag
+        self._leaving_streams = OpenStreams[StreamWrapper]()
+        self._dismissed_at = -math.inf
         self._timeout_s = ELECTION_TIMEOUTS_MAX * context.config.election_timeout_ms / 1000
         self._leaderless_since: float | None = None  # None: there is a leader
         self._open_streams = OpenStreams[StreamWrapper]()
@@ -58,19 +75,32 @@ class RequireLeaderInterceptor:
 
     def _stream(self, opener: StreamOpener) -> StreamOpener:
         def open_stream(call: StreamCall) -> StreamHandler:
-            if not requires_leader(call):
+            needs_leader, leaves = requires_leader(call), LEAVES_LAGGING_MEMBER in call.metadata
+            if not needs_leader and not leaves:
                 return opener(call)
             driver = self._context.driver
-            if driver.leader_id:
+            if driver.leader_id or not needs_leader:
                 stream = StreamWrapper(call, opener(call))
             else:
                 stream = StreamAwaitingLeader(driver.election_wait, call, opener)
-            self._open_streams[stream] = None
+            if needs_leader:
+                self._open_streams[stream] = None
+            if leaves:
+                self._leaving_streams[stream] = None
             return stream
 
         return open_stream
 
     def tick(self) -> None:
+        self._check_leader()
+        if self._lag.is_behind and self._context.now() >= self._dismissed_at + self._lag.limit_s:
+            self._dismissed_at = self._context.now()
+            streams, self._leaving_streams = list(self._leaving_streams), OpenStreams[StreamWrapper]()
+            self._context.machine.scheduler.for_each(
+                streams, lambda stream: stream.fail(errors.MemberBehind())
+            )
+
+    def _check_leader(self) -> None:
         if self._context.driver.leader_id:
             self._leaderless_since = None
             return

@@ -32,6 +32,7 @@ class PeerMessage(IntEnum):
     RECEIVING = 28  # empty: a large message from the receiver, the leader, is still arriving
     # u32: the number of instances that the sender, the leader, keeps beyond their deadline
     HELD_INSTANCES = 29
+    APPLIED = 30  # see lag.py
     PING = 41  # empty -> the receiver's total delay (member_delays.py) as f32, or empty from older versions
     HASH_KV = 42  # revision u64 -> checksum u32 and compaction revision u64, or empty
     OVERVIEW = 43  # time of the last known sample u32 -> overview.MARK and an OverviewResponse

@@ -1,5 +1,7 @@
 """Requests that require a leader wait for an ordinary election, but not on a member that may be cut off."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from kvstore.member.api.require_leader import RequireLeaderInterceptor
@@ -23,7 +25,7 @@ class Member:
         self.api, self.driver, self.node = api, api.context.driver, api.context.driver.node
         self.connected = {2, 3}
         self.driver.election_wait._is_connected = self.connected.__contains__
-        self.interceptor = RequireLeaderInterceptor(api.context)
+        self.interceptor = RequireLeaderInterceptor(api.context, SimpleNamespace(is_behind=False))
         services = {RANGE: UnaryMethod(lambda call, data: call.reply(data)), WATCH: StreamMethod(Echo)}
         self.methods = api.guard.wrap(self.interceptor.wrap(services))
         self.tick()

@@ -18,6 +18,7 @@ from itertools import chain
 from typing import Any
 
 from kvstore.cli.commands.services.certificates import error_lines, https_hosts, is_in_use
+from kvstore.pb.etcdserverpb_pb2 import KvstoreMemberBehind
 from kvstore.services.certificates.records import Records
 from kvstore.services.certificates.status import status_of
 from kvstore.services.readiness.condition import Condition, condition_of
@@ -49,6 +50,7 @@ class Facts:
     is_outdated: bool = False  # whether the store has failed to confirm that the data above is current
     alarms: set[str] = field(default_factory=set)  # the kinds of the active ones
     held_count: int = 0  # the instances that the store keeps beyond their TTL
+    members_behind: Sequence[KvstoreMemberBehind] = ()
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
@@ -122,10 +124,13 @@ def build(facts: Facts, now_ms: int) -> dict[str, Any]:
     site_entries = sorted(sites.values(), key=lambda site: site.name)
     sections = [[*map(_part, facts.parts)], site_entries, services, containers]
     problems = [*facts.problems, *_alarm_problems(facts)]
+    warnings = [*facts.warnings, *_hold_warnings(facts.held_count)]
+    for member in facts.members_behind:
+        (warnings if member.needs_snapshot else problems).append(_describe_lag(member))
     return {
         "ok": not problems and not any(entry.problems for entries in sections for entry in entries),
         "problems": problems,
-        "warnings": [*facts.warnings, *_hold_warnings(facts.held_count)],
+        "warnings": warnings,
         **{name: [*map(asdict, entries)] for name, entries in zip(SECTIONS, sections, strict=True)},
     }
 
@@ -137,6 +142,13 @@ def _alarm_problems(facts: Facts) -> list[str]:
         f"the {kind} alarm blocks writes, so no instance can be announced; run `kvctl status` on a member host"
         for kind in sorted(facts.alarms)
     ]
+
+
+def _describe_lag(member: KvstoreMemberBehind) -> str:
+    text = f"the member {member.name or format(member.ID, 'x')} is {member.seconds} s behind the others"
+    if member.needs_snapshot:
+        return f"{text}, and is catching up from a snapshot"
+    return f"{text}; check its disk, its CPU load and its network"
 
 
 def _hold_warnings(count: int) -> list[str]:

@@ -21,7 +21,7 @@ from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import CONNECTION, Settings, split_endpoints
 from kvstore.cli.run import explain
 from kvstore.client import contexts
-from kvstore.client.errors import PermissionDenied
+from kvstore.client.errors import ConnectionLost, PermissionDenied
 from kvstore.client.rpc.methods import STATUS
 from kvstore.pb.etcdserverpb_pb2 import StatusRequest
 from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
@@ -35,6 +35,8 @@ from kvstore.up.files import HostFiles
 from kvstore.up.managed import former_member
 
 DEFAULT_DIRECTORY, CONTEXT_FILE = os.path.split(UP_FILE)
+MEMBER_ATTEMPTS = 5
+"""How many members are asked until one is not behind. One endpoint may stand for several members."""
 
 
 def locate(settings: Settings, given: str) -> tuple[Settings, str]:
@@ -127,12 +129,13 @@ async def _ask_store(settings: Settings, directory: str, facts: Facts) -> None:
     effect, facts.is_outdated = "cannot read the sites from the store", True
     try:
         async with asyncio.timeout(timeout_s), settings.client() as client:
+            await _find_current_member(client, facts)
             await _read_store(client, facts)
             effect = "the sites may be out of date"
             if facts.routes is not None:
                 await client.get(ROUTES_ROOT)  # Unlike the other reads, this one needs a quorum.
             facts.is_outdated = False
-            await asyncio.gather(_read_alarms(client, facts), _read_hold(client, facts))
+            await _read_alarms(client, facts)
     except aio.ClientError as error:
         is_local = isinstance(error, aio.Unreachable) and not error.by_tls and settings.context == "up"
         reason = (
@@ -152,10 +155,19 @@ async def _read_alarms(client: aio.Client, facts: Facts) -> None:
         facts.alarms = {alarm.kind for alarm in await client.alarms()}
 
 
-async def _read_hold(client: aio.Client, facts: Facts) -> None:
-    with contextlib.suppress(aio.ClientError):  # A hold is only a warning.
-        member = await client.caller.read(STATUS, StatusRequest(), leader=False)
-        facts.held_count = member.kvstore_held_instances
+async def _find_current_member(client: aio.Client, facts: Facts) -> None:
+    """Reads a member's status, and moves the client on until that member is not behind. Raises CommandFailed."""
+    caller = client.caller
+    for _ in range(MEMBER_ATTEMPTS):
+        try:
+            member = await caller.read(STATUS, StatusRequest(), leader=False)
+        except aio.ClientError:
+            return  # The next read reports the error.
+        facts.held_count, facts.members_behind = member.kvstore_held_instances, member.kvstore_members_behind
+        if all(lagging.ID != member.header.member_id for lagging in facts.members_behind):
+            return
+        caller.note(caller.choice.pinned, ConnectionLost("the member is behind"))
+    raise CommandFailed("only members that are behind respond; add another member to --endpoints")
 
 
 async def _read_store(client: aio.Client, facts: Facts) -> None:

@@ -10,6 +10,7 @@ from kvstore import errors
 from kvstore.errors import fail
 from kvstore.member.api.context import Context, Reply
 from kvstore.member.commands import ALARM_VERSIONS, Kind
+from kvstore.member.replication.lag import Lag
 from kvstore.member.replication.leaderless import log_end
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Methods, Status, UnaryCall, UnaryMethod
@@ -35,10 +36,15 @@ class MaintenanceService:
     """Implements the RPCs of etcdserverpb.Maintenance, except Snapshot and Hash (snapshot.py)."""
 
     def __init__(
-        self, context: Context, defragment: Defragment, held_count: Callable[[], int] = lambda: 0
+        self,
+        context: Context,
+        defragment: Defragment,
+        held_count: Callable[[], int] = lambda: 0,
+        members_behind: Callable[[], dict[int, Lag]] = dict,
     ) -> None:
         """`held_count` returns the number of instances that the leader keeps beyond their deadline."""
         self._held_count = held_count
+        self._members_behind = members_behind
         self._context = context
         self._defragment = defragment
 
@@ -70,6 +76,14 @@ class MaintenanceService:
             kvstore_version=VERSION,
             kvstore_held_instances=self._held_count(),
         )
+        for member_id, lag in self._members_behind().items():
+            record = machine.cluster.members.get(member_id)
+            reply.kvstore_members_behind.add(
+                ID=member_id,
+                name=record.member.name if record else "",
+                seconds=round(lag.seconds),
+                needs_snapshot=lag.needs_snapshot,
+            )
         if not node.leader_id:
             reply.errors.append("etcdserver: no leader")
             reply.errors.append(f"its log ends at {log_end(node.log.last_id())}")
