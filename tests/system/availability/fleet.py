@@ -15,6 +15,7 @@ import aiohttp
 
 from tests.support.metrics import Scrape
 from tests.support.routing.machine import Machine, network
+from tests.support.routing.stalled_disk import stalled_disk
 from tests.system.availability.site import Column, Site
 from tests.system.availability.visitors import APPLICATION_PORT, SITE, dns_at, proxy_at
 from tools.launcher.cluster import READY_MESSAGE, member_flags
@@ -25,7 +26,6 @@ STORE, PROXIES = 100, 101
 """The numbers of two hosts. The application's hosts are numbered from 1."""
 MEMBER_PORTS = (2379, 2479, 2579)
 RELAY_PORT, BUILTIN_PORT, HAPROXY_PORT, DNS_PORT = 23790, 8081, 8080, 5353
-SYNC_CALLS = "fsync,fdatasync,pwritev2"
 ROUTER = """echo 1 > /proc/sys/net/ipv4/ip_forward
     nft 'add table ip faults; add chain ip faults forward { type filter hook forward priority 0; }'"""
 
@@ -129,40 +129,19 @@ class Fleet(Site):
 
     @contextlib.asynccontextmanager
     async def stalled_leader(self):
-        """Slows the leader's disk, stalls it, and waits until another member leads. The event loop itself waits for a
-        fast disk, so a sudden stall would freeze the whole member, which is easier to detect."""
+        """Stalls the leader's disk, and waits until another member leads."""
         port = await self.leader()
 
-        async def is_replaced():
+        async def write():
             await self.run_kvctl("put", "key", "value")
+
+        async def is_replaced():
+            await write()
             return await self.leader() != port
 
-        async with self._delayed_syncs(port, "10ms"):
-            for _ in range(5):
-                await self.run_kvctl("put", "key", "value")
-        async with self._delayed_syncs(port, "600s"):
+        async with stalled_disk(self.programs, self._members[port].pid, write):
             await until(is_replaced, "another leader", 60)
             yield
-
-    @contextlib.asynccontextmanager
-    async def _delayed_syncs(self, port, delay):
-        options = [
-            f"--trace={SYNC_CALLS}",
-            f"--inject={SYNC_CALLS}:delay_enter={delay}",
-            f"--output={os.devnull}",
-        ]
-        command = [
-            require_program("strace"),
-            "--follow-forks",
-            *options,
-            f"--attach={self._members[port].pid}",
-        ]
-        tracer = await self.programs.start("strace", command)
-        await tracer.wait_line("attached")
-        try:
-            yield
-        finally:
-            await tracer.kill()
 
     async def _start_relay(self):
         flags = [f"--endpoints={','.join(ENDPOINTS)}", f"--listen-addr={address(STORE)}:{RELAY_PORT}"]

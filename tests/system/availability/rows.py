@@ -233,9 +233,7 @@ async def all_members_down(fleet):
     await kill_members(fleet, 3, CUT_S)
 
 
-@store(
-    known_faults=dict.fromkeys((BUILTIN, HAPROXY, DNS), "Routers stay with a member that has fallen behind.")
-)
+@store()
 async def deployment_with_stalled_disk(fleet):
     """A deployment while the disk of the routers' member stalls."""
     await fleet.start(1)
@@ -258,8 +256,17 @@ async def grpc_proxy_restart(fleet):
     await asyncio.sleep(5)
 
 
+@store()
+async def grpc_proxy_restart_long_grace(fleet):
+    """The same with `--ttl 30s --grace 15s`."""
+    await fleet.start(1, ["--ttl=30s", "--grace=15s"], behind_relay=True)
+    await fleet.restart_relay(1)
+    await asyncio.sleep(20)
+
+
 # The network
 
+LONG_TTL = ["--ttl=60s"]
 NOT_HELD = outage(
     CUT_S + 10,
     "The expiry hold needs three or more hosts that have their own addresses and fall silent together.",
@@ -322,10 +329,24 @@ async def cut_only_host(fleet):
     await cut(fleet, [1])
 
 
+@network()
+async def cut_only_host_long_ttl(fleet):
+    """The same with `--ttl 60s`."""
+    await fleet.start(1, LONG_TTL)
+    await cut(fleet, [1])
+
+
 @network(NOT_HELD)
 async def cut_two(fleet):
     """Both hosts lose the store together."""
     await fleet.start(2)
+    await cut(fleet, [1, 2])
+
+
+@network()
+async def cut_two_long_ttl(fleet):
+    """The same with `--ttl 60s`."""
+    await fleet.start(2, LONG_TTL)
     await cut(fleet, [1, 2])
 
 
@@ -336,10 +357,24 @@ async def cut_three_in_turn(fleet):
     await cut(fleet, [1], [2], [3], pause_s=4)
 
 
+@network()
+async def cut_three_in_turn_long_ttl(fleet):
+    """The same with `--ttl 60s`."""
+    await fleet.start(3, LONG_TTL)
+    await cut(fleet, [1], [2], [3], pause_s=4)
+
+
 @network(NOT_HELD)
 async def cut_three_behind_nat(fleet):
     """All three hosts lose the store behind NAT."""
     await fleet.start(3, behind_nat=True)
+    await cut(fleet, [1, 2, 3])
+
+
+@network()
+async def cut_three_behind_nat_long_ttl(fleet):
+    """The same with `--ttl 60s`."""
+    await fleet.start(3, LONG_TTL, behind_nat=True)
     await cut(fleet, [1, 2, 3])
 
 
@@ -351,7 +386,6 @@ POWER_LOSS = {
     HAPROXY: per_visitor(2, UNANSWERED),
     DNS: per_visitor(2, UNANSWERED),
 }
-DEAD_HOSTS_HELD = "The expiry hold keeps dead hosts listed beside live ones."
 
 
 @hosts(POWER_LOSS)
@@ -361,7 +395,7 @@ async def one_host_dies(fleet):
     await fleet.power_off(1)
 
 
-@hosts(POWER_LOSS, dict.fromkeys((HAPROXY, DNS), DEAD_HOSTS_HELD))
+@hosts(POWER_LOSS)
 async def five_hosts_die(fleet):
     """Five of six hosts lose power."""
     await fleet.start(6)
@@ -369,7 +403,7 @@ async def five_hosts_die(fleet):
     await asyncio.sleep(40)
 
 
-@hosts(POWER_LOSS, dict.fromkeys((BUILTIN, HAPROXY, DNS), DEAD_HOSTS_HELD))
+@hosts(POWER_LOSS)
 async def four_hosts_reboot(fleet):
     """Four of six hosts reboot in 10 s, and answer 500 for 20 s."""
     await fleet.start(6)
