@@ -9,7 +9,8 @@ Value:  one JSON object, version 1:
 Further fields are optional. `host` is the name of the host on which the announcer runs, and `name` is the name of the
 container whose labels describe the instance. `check` and `answer` are the health check that caused the current state,
 and the result of that check. `held_until` is the time at which a flapping instance (one that keeps changing between
-ready and failed) is checked again.
+ready and failed) is checked again. `responds_late` tells whether a ready instance whose checks time out responds to a
+check with a longer timeout. It is missing while that is unknown, and announcers up to 0.7.0 never write it.
 
 The optional field `routes` lists the routes that the instance's announcer claims for the service. The claims
 (routes.py) decide which service gets a request, and services/routing/candidates.py decides which of its instances.
@@ -139,6 +140,7 @@ class Instance:
     guard: Guard | None = None  # None unless the instance was announced from container labels
     plain_http: bool = False  # whether the service's hosts are served over HTTP, without a certificate
     listed_routes_only: bool = False  # whether the instance stays private if it lists no route
+    responds_late: bool | None = None  # whether a slow instance responds after the timeout; None: unknown
 
     @property
     def serves_all_routes(self) -> bool:
@@ -368,6 +370,8 @@ def encode(instance: Instance) -> bytes:
         fields["guard"] = {name: value for name in _GUARD if (value := getattr(instance.guard, name))}
     if instance.held_until_ms:
         fields["held_until"] = format_time(instance.held_until_ms)
+    if instance.responds_late is not None:
+        fields["responds_late"] = instance.responds_late
     return _JSON.encode(fields).encode()
 
 
@@ -397,6 +401,7 @@ def decode(key: bytes, value: bytes) -> Instance:
             check=_field(fields, "check", str, ""),
             answer=_field(fields, "answer", str, ""),
             held_until_ms=_parse_time(fields, "held_until"),
+            responds_late=_field(fields, "responds_late", bool, None) if "responds_late" in fields else None,
             name=_field(fields, "name", str, ""),
             routes=_strings(fields, "routes"),
             listed_routes_only=_field(fields, "listed_routes_only", bool, bool(fields.get("name"))),

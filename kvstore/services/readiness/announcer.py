@@ -167,6 +167,7 @@ class Announcer:
         self._published_instance: Instance | None = None  # the value last passed to the registration
         self._state = State.READY if plan.was_ready else State.STARTING
         self._answer = ""  # the reason for the state
+        self._responds_late: bool | None = None  # as reported by the running check loop
         self._has_been_ready = False
 
     @property
@@ -352,6 +353,7 @@ class Announcer:
         """
         if self._registration is None or self._shutdown.reason.done():
             return
+        self._stop_checking()
         if has_moved:
             self._state, self._answer = State.STARTING, ""
             self._registration.want(None)
@@ -387,13 +389,15 @@ class Announcer:
     def _stop_checking(self) -> None:
         if self._check_task is not None:
             self._check_task.cancel()
-            self._check_task = self._check_loop = None
+            self._check_task = self._check_loop = self._responds_late = None
 
-    def _on_state_changed(self, state: State, answer: str = "", flap_damping_s: float = 0.0) -> None:
+    def _on_state_changed(
+        self, state: State, answer: str = "", flap_damping_s: float = 0.0, responds_late: bool | None = None
+    ) -> None:
         """Called when the state or the reason for not being ready changes. See CheckLoop."""
         if self._shutdown.reason.done() or self._registration is None:
             return  # the instance is being withdrawn
-        self._state, self._answer = state, answer
+        self._state, self._answer, self._responds_late = state, answer, responds_late
         self._has_been_ready |= state is State.READY
         if state is State.READY or self._plan.show_unready:
             self._publish(state, answer, flap_damping_s)
@@ -415,6 +419,7 @@ class Announcer:
             check=public_text(self._plan.check),
             answer=answer,
             held_until_ms=since_ms + round(1000 * flap_damping_s) if flap_damping_s else 0,
+            responds_late=self._responds_late,
         )
         assert self._registration is not None, "the announcer is not announcing"
         self._registration.want(self._published_instance)

@@ -60,14 +60,20 @@ class Script(Probe):
         assert self._step.condition in (None, condition), "the condition must be published first"
         return self._step.sibling is not ALONE and self._step.sibling > min(condition, Condition.RATE_LIMITED)
 
-    def has_slow_peer(self):
+    def exist(self):
+        return self._step.sibling is not ALONE
+
+    async def has_late_peer(self):
+        return False
+
+    def are_hung(self):
         return self._step.sibling is Condition.SLOW
 
     async def until_needed(self):
         if self._step.sibling is Condition.HEALTHY:
             await asyncio.Event().wait()
 
-    def on_change(self, state, answer, _):
+    def on_change(self, state, answer, *_):
         instance = Instance("web", "a", "127.0.0.1:1", state=state, answer=answer)
         self._step.condition = condition_of(instance) if state is State.READY else None
 

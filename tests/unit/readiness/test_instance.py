@@ -56,6 +56,13 @@ def test_optional_fields_are_stored_only_if_set():
     assert decode(WEB.key, encode(held_instance)) == held_instance
 
 
+@pytest.mark.parametrize("responds_late", [False, True])
+def test_late_response_is_stored_if_it_is_known(responds_late):
+    slow = replace(WEB, responds_late=responds_late)
+    assert json.loads(encode(slow)) == json.loads(encode(WEB)) | {"responds_late": responds_late}
+    assert decode(WEB.key, encode(slow)) == slow
+
+
 def test_unknown_fields_are_ignored_and_an_unknown_state_is_not_ready():
     decoded = decode(WEB.key, document(version=7, colour="green", zone=..., weight=..., state="warming"))
     assert (decoded.address, decoded.zone, decoded.weight) == ("10.0.0.5:8080", "", 100)

@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.services.readiness.checks import check_loop, siblings
 from kvstore.services.readiness.checks.health import CheckPolicy
+from kvstore.services.readiness.checks.late_check import LATE_RESPONSE_S
 from kvstore.services.readiness.checks.probe import Answer, Probe
 from kvstore.shared.instance import Instance, encode
 from kvstore.shared.instance_table import InstanceTable, Item
@@ -27,6 +28,8 @@ class HangingProbe(Probe):
         self._service, self._name = service, name
 
     async def _ask(self):
+        self._service.check_count += 1
+        await asyncio.sleep(self._service.delays_s.get(self._name, 0))
         if self._name in self._service.hung:
             await asyncio.Event().wait()
         return Answer(True)
@@ -59,6 +62,8 @@ class Service:
         )
         self.check_s = 1.2 * self.policy.interval_s + self.timeout_s
         self.hung, self.stored, self.history, self.tasks = set(), InstanceTable(), [], {}
+        self.delays_s, self.check_count = {}, 0
+        self.old = set()  # the instances whose announcers do not write `responds_late`
         self._changed = asyncio.Event()
 
     @property
@@ -66,8 +71,11 @@ class Service:
         return {instance.id for _, instance in self.stored if instance.is_ready}
 
     def start(self, name):
-        def publish(state, answer, _):
-            stored = Instance("web", name, "127.0.0.1:1", state=state, answer=answer)
+        def publish(state, answer, _, responds_late):
+            responds_late = None if name in self.old else responds_late
+            stored = Instance(
+                "web", name, "127.0.0.1:1", state=state, answer=answer, responds_late=responds_late
+            )
             self.stored.apply([Item(stored.key, encode(stored))])
             self.history.append(self.serving)
             self._changed.set()
@@ -105,7 +113,7 @@ def simulate(monkeypatch):
                 await service.pass_checks(service.random.uniform(0.1, 1))
             service.history.clear()
             try:
-                await asyncio.wait_for(scenario(), 200 * service.check_s)
+                await asyncio.wait_for(scenario(), 1000 * service.check_s)
                 assert not any(task.done() for task in service.tasks.values())
             finally:
                 for task in service.tasks.values():
@@ -130,11 +138,13 @@ def test_all_instances_serve_if_their_checks_hang_alike(simulate, seed):
     async def scenario():
         for _ in range(2):
             service.hung.update(service.names)
-            await service.pass_checks(service.policy.fall + 2)
+            await service.pass_checks(service.policy.fall + max(service.policy.fall, 2) + 2)
             assert service.serving == set(service.names)
+            await service.pass_checks(3)
             change_count = len(service.history)
-            await service.pass_checks(5)
-            assert len(service.history) == change_count, "the instances stay in service"
+            await service.pass_checks(40)
+            assert len(service.history) == change_count, "the records no longer change"
+            assert service.serving == set(service.names)
             service.hung.clear()
             await service.pass_checks(service.random.uniform(2, 3))
         assert all(service.history), "an instance serves at all times"
@@ -195,7 +205,7 @@ def test_hung_instance_stays_out_if_its_withdrawal_overloads_the_sibling(simulat
         await service.hang_until_withdrawn(hung)
         service.hung.add(overloaded)
         await service.pass_checks(6)
-        assert service.history == [{overloaded}]
+        assert service.history and all(serving == {overloaded} for serving in service.history)
 
     simulate(service, scenario)
 
@@ -213,6 +223,78 @@ def test_hang_is_no_longer_shared_once_a_sibling_has_recovered(simulate, seed):
         service.history.clear()
         service.hung.add(recovering)
         await service.pass_checks(service.policy.fall + 3)
-        assert service.history == [{recovering}]
+        assert service.history and all(serving == {recovering} for serving in service.history)
+
+    simulate(service, scenario)
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_hung_instance_stays_out_beside_a_sibling_that_responds_late(simulate, seed, is_old):
+    service = Service(Random(seed), 2)
+    hung, late = service.names
+    service.old = {late} if is_old else set()
+
+    async def scenario():
+        await service.hang_until_withdrawn(hung)
+        service.delays_s[late] = service.timeout_s * service.random.uniform(1.1, 2)
+        await service.pass_checks(60)
+        assert service.serving == {late}
+        assert not any(hung in serving for serving in service.history)
+        assert len(service.history) <= 3, "checks cause no writes"
+
+    simulate(service, scenario)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_hung_instances_yield_while_a_sibling_responds_late(simulate, seed):
+    service = Service(Random(seed), 3)
+    late = service.random.choice(service.names)
+
+    async def settle():
+        await asyncio.sleep(2 * LATE_RESPONSE_S)
+        await service.pass_checks(10)
+
+    async def scenario():
+        service.hung.update(service.names)
+        await settle()
+        service.delays_s[late] = service.random.uniform(6, 20)
+        service.hung.remove(late)
+        await settle()
+        assert service.serving == {late}
+        service.hung.add(late)
+        await settle()
+        assert service.serving == set(service.names)
+        assert all(service.history), "an instance serves at all times"
+
+    simulate(service, scenario)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_instances_that_respond_late_keep_serving_when_they_hang(simulate, seed):
+    service = Service(Random(seed), 3)
+
+    async def scenario():
+        service.delays_s = dict.fromkeys(service.names, 1.5 * service.timeout_s)
+        await service.pass_checks(10)
+        service.history.clear()
+        service.hung.update(service.names)
+        await service.pass_checks(80)
+        assert service.history and all(serving == set(service.names) for serving in service.history)
+
+    simulate(service, scenario)
+
+
+@pytest.mark.parametrize(("count", "extra_checks"), [(1, 0), (2, 4)])
+def test_slow_instance_gets_few_additional_checks_and_none_if_it_is_alone(simulate, count, extra_checks):
+    service = Service(Random(0), count)
+    service.timeout_s, service.check_s, service.policy = 1.0, 2.0, CheckPolicy(interval_s=1.0)
+
+    async def scenario():
+        service.delays_s = dict.fromkeys(service.names, 1.5)
+        await service.pass_checks(10)
+        service.check_count = 0
+        await service.pass_checks(60)
+        assert service.check_count == count * (60 + extra_checks)
 
     simulate(service, scenario)

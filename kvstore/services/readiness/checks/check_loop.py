@@ -16,8 +16,10 @@ A hung instance would swallow the requests that a proxy can otherwise hold for a
 instance is needed, one additional check waits for a late response, which tells a slow instance from a hung one.
 
 The exception is a hang that all instances share. They notice it at different times, so the first ones yield to siblings
-that are only stored as healthy. Such an instance returns when it finds only slow siblings in service, unless a sibling
-was still better after it would have noticed the same hang. That sibling has passed a check, so the hang is not shared.
+that are only stored as healthy. Such an instance returns when all siblings in service report that they do not respond
+either, unless a sibling was still better after it would have noticed the same hang. That sibling has passed a check, so
+the hang is not shared. A slow instance with siblings therefore runs the additional check in service too, and publishes
+the result. An instance that has given no response yields to a sibling that responds late.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from kvstore.services.readiness.checks.health import CheckPolicy, Health, LenientHealth
+from kvstore.services.readiness.checks.late_check import LateCheck
 from kvstore.services.readiness.checks.probe import Answer, Failure, Probe
 from kvstore.services.readiness.condition import STORED_ANSWERS, Condition
 from kvstore.shared.instance import State
@@ -41,11 +44,9 @@ if TYPE_CHECKING:
 
 _NUMBERS = re.compile(r"\d+")
 ANSWER_CHARACTERS_MAX = 200
-LATE_RESPONSE_S = 30.0
-"""The timeout in seconds of the check that waits for a late response."""
-# The arguments are the state, the human-readable result of the last check, and the seconds for which flap damping
-# (health.py) suspends checks.
-OnChange = Callable[[State, str, float], None]
+# The arguments are the state, the human-readable result of the last check, the seconds for which flap damping
+# (health.py) suspends checks, and Instance.responds_late.
+OnChange = Callable[[State, str, float, bool | None], None]
 
 log = logging.getLogger(__name__)
 
@@ -86,13 +87,14 @@ class CheckLoop:
         self._passing_condition = Condition.HEALTHY
         self._impairment = condition  # as of the last check that succeeded only leniently
         self._reported_state, self._reported_condition = state, condition
+        self._reported_responds_late: bool | None = None
         self._grid_s = policy.jitter * policy.interval_s
         self._probed_at = 0.0
         self._last_answer: Answer | None = None
         self._last_remark = ""
         self._noticed_by = math.inf  # when siblings with the same policy will have published a shared hang
         self._replaced_at = -math.inf  # when a better sibling was last known to serve
-        self._late_check: asyncio.Task[Answer] | None = None
+        self._late_check = LateCheck(probe, policy.fall)
 
     async def run(self) -> None:
         """Runs until canceled."""
@@ -109,7 +111,7 @@ class CheckLoop:
                     await self._serve_unless_replaced(answer)
                 else:
                     self._siblings.close()
-                    self._cancel_late_check()
+                    self._late_check.reset()
                 if health.flap_damping_s:
                     await self._damp(answer)
                 if probe.was_refused and health.state is State.STARTING:
@@ -120,7 +122,7 @@ class CheckLoop:
         finally:
             _awaiting_listener.discard(health)
             self._siblings.close()
-            self._cancel_late_check()
+            self._late_check.reset()
 
     @property
     def failure(self) -> Failure | None:
@@ -183,11 +185,14 @@ class CheckLoop:
         asked_at = time.monotonic()
         if is_replaced := await self._siblings.can_replace(self._impairment):
             self._replaced_at = asked_at
-        if is_replaced or self._reported_state is State.READY or answer.is_sign_of_life:
-            self._cancel_late_check()
+        is_serving = self._reported_state is State.READY
+        if is_replaced or answer.is_sign_of_life:
+            self._late_check.reset()
             serves = not is_replaced
+        elif answer.is_timeout:
+            serves = await self._serves_after_timeout(is_serving)
         else:
-            serves = answer.is_timeout and (self._is_hang_shared() or self._has_responded_late())
+            serves = is_serving
         if not serves:
             self._report_unready(answer)
             return
@@ -197,25 +202,20 @@ class CheckLoop:
         if answer.reason and self._is_new(remark):
             log.warning("%s", remark)
 
+    async def _serves_after_timeout(self, is_serving: bool) -> bool:
+        """Returns whether the instance should serve, given that no sibling is in a better condition."""
+        late_check, siblings = self._late_check, self._siblings
+        late_check.on_timeout()
+        if late_check.is_hung and await siblings.has_late_peer():
+            serves = False
+        else:
+            serves = is_serving or bool(late_check.responds) or self._is_hang_shared()
+        if not serves or siblings.exist():
+            late_check.start(time.monotonic(), is_serving=serves)
+        return serves
+
     def _is_hang_shared(self) -> bool:
-        return self._replaced_at < self._noticed_by and self._siblings.has_slow_peer()
-
-    def _has_responded_late(self) -> bool:
-        """Returns whether the check with the long timeout has found a sign of life. Otherwise, keeps one running."""
-        if self._late_check is not None and self._late_check.done():
-            answer, self._late_check = self._late_check.result(), None
-            if answer.is_sign_of_life:
-                return True
-        if self._late_check is None:
-            self._late_check = asyncio.create_task(
-                self._probe.with_timeout(LATE_RESPONSE_S).ask(), name="late check"
-            )
-        return False
-
-    def _cancel_late_check(self) -> None:
-        if self._late_check is not None:
-            self._late_check.cancel()
-            self._late_check = None
+        return self._late_check.is_hung and self._replaced_at < self._noticed_by and self._siblings.are_hung()
 
     async def _damp(self, answer: Answer) -> None:
         """Waits until flap damping ends, or until the instance is needed."""
@@ -230,16 +230,19 @@ class CheckLoop:
             self._passing_condition = Condition.HEALTHY
         else:
             self._strict.forget_flips(time.monotonic())
-            self._on_change(State.FAILED, answer.reason[:ANSWER_CHARACTERS_MAX], 0.0)
+            self._on_change(State.FAILED, answer.reason[:ANSWER_CHARACTERS_MAX], 0.0, None)
         self._replaced_at = time.monotonic()
 
     def _report_ready(self, condition: Condition) -> bool:
         """Reports that the instance is ready in this condition. Returns False if that was known already."""
-        if (self._reported_state, self._reported_condition) == (State.READY, condition):
+        responds_late = self._late_check.responds if condition is Condition.SLOW else None
+        report = (State.READY, condition, responds_late)
+        if (self._reported_state, self._reported_condition, self._reported_responds_late) == report:
             return False
-        self._reported_state, self._reported_condition = State.READY, condition
+        self._reported_state, self._reported_condition, self._reported_responds_late = report
         took_ms = 1000 * (time.monotonic() - self._probed_at)
-        self._on_change(State.READY, STORED_ANSWERS.get(condition) or f"passed in {took_ms:.1f} ms", 0.0)
+        text = STORED_ANSWERS.get(condition) or f"passed in {took_ms:.1f} ms"
+        self._on_change(State.READY, text, 0.0, responds_late)
         return True
 
     def _report_unready(self, answer: Answer) -> None:
@@ -248,10 +251,10 @@ class CheckLoop:
             self._reported_state = State.FAILED
             # An answer without a reason has passed, but fewer than `rise` checks have.
             reason = answer.reason or STORED_ANSWERS[self._impairment]
-            self._on_change(State.FAILED, reason[:ANSWER_CHARACTERS_MAX], self._strict.flap_damping_s)
+            self._on_change(State.FAILED, reason[:ANSWER_CHARACTERS_MAX], self._strict.flap_damping_s, None)
             log.warning("check failed: %s: withdrawing", reason)
         elif is_new:
-            self._on_change(self._reported_state, answer.reason[:ANSWER_CHARACTERS_MAX], 0.0)
+            self._on_change(self._reported_state, answer.reason[:ANSWER_CHARACTERS_MAX], 0.0, None)
             log.info("not ready: %s", answer.reason)
 
     def _is_new(self, remark: str) -> bool:

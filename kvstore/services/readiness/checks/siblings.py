@@ -73,6 +73,7 @@ class Siblings:
         self._stored: InstanceTable | None = None
         self._found: InstanceTable | None = None  # the candidate as last read; None in a small service
         self._searched: list[tuple[bytes, Instance]] = []  # the instances that the last search has read
+        self._late_peer = InstanceTable()  # in a large service, a peer that responds late, as last read
         # The candidate's key. close() keeps it, so that a series of brief faults also reaches every page.
         self._cursor = b""
         self._is_forbidden = False
@@ -91,12 +92,28 @@ class Siblings:
             await self._search(outranked)
         return is_published and self._has_replacement(outranked)
 
-    def has_slow_peer(self) -> bool:
-        """Returns whether the last question found a slow instance in service that shares requests with the instance."""
-        instance, known = self._instance(), self._stored if self._found is None else self._searched
-        return any(
-            _is_peer(other, instance) and condition_of(other) is Condition.SLOW for _, other in known or ()
-        )
+    def exist(self) -> bool:
+        """Returns whether the last question found a large service, or another instance in any state."""
+        instance = self._instance()
+        return self._found is not None or any(not _is_same(one, instance) for _, one in self._stored or ())
+
+    def are_hung(self) -> bool:
+        """Returns whether the last question found slow peers, and all of them report that they do not respond. A peer
+        that reports nothing may well respond."""
+        known = self._stored if self._found is None else self._searched
+        return {peer.responds_late for peer in self._slow_peers(known or ())} == {False}
+
+    async def has_late_peer(self) -> bool:
+        """Returns whether a slow peer is known to respond late. The caller must have asked can_replace()."""
+        if self._found is not None and self._view is not None and self._view.status.state == "running":
+            # The search moves on to other pages, so the peer is remembered and reread.
+            peers = self._slow_peers([*self._late_peer, *self._searched])
+            if key := next((peer.key for peer in peers if peer.responds_late), None):
+                with contextlib.suppress(ClientError, TimeoutError):
+                    async with asyncio.timeout(OUTAGE_S):
+                        self._late_peer = await self._read(key)
+        known = self._stored if self._found is None else self._late_peer
+        return self._is_current() and any(peer.responds_late for peer in self._slow_peers(known or ()))
 
     async def until_needed(self) -> None:
         """Waits until no healthy instances can take the requests of the withdrawn instance."""
@@ -111,19 +128,28 @@ class Siblings:
             self._task.cancel()
             self._task = self._view = self._stored = self._found = None
             self._is_forbidden, self._contact_lost_at, self._searched = False, math.inf, []
+            self._late_peer = InstanceTable()
+
+    def _slow_peers(self, known: Iterable[tuple[bytes, Instance]]) -> list[Instance]:
+        """Returns the slow instances in service that share requests with the instance."""
+        instance = self._instance()
+        return [one for _, one in known if _is_peer(one, instance) and condition_of(one) is Condition.SLOW]
 
     def _has_replacement(self, condition: Condition) -> bool:
         if self._is_forbidden:  # Otherwise, a hung instance would keep its traffic despite healthy siblings.
             return True
+        known = self._found or self._stored or ()
+        return self._is_current() and has_replacement(self._instance(), condition, known)
+
+    def _is_current(self) -> bool:
+        """Returns whether the siblings have been read, and the proxies still have the same ones."""
         if self._view is None or self._stored is None:
             return False
         now = time.monotonic()
         is_in_contact = self._view.status.state == "running"
         self._contact_lost_at = math.inf if is_in_contact else min(self._contact_lost_at, now)
-        instance = self._instance()
         # During an outage, only containers can still join or leave a proxy (local_proxy.py).
-        may_be_outdated = bool(instance.name) and now - self._contact_lost_at >= OUTAGE_S
-        return not may_be_outdated and has_replacement(instance, condition, self._found or self._stored)
+        return not self._instance().name or now - self._contact_lost_at < OUTAGE_S
 
     async def _search(self, condition: Condition) -> None:
         """Rereads the candidate in a large service. Unless it is a replacement, takes another from the next page."""
@@ -162,11 +188,15 @@ class Siblings:
 
     async def _read_candidate(self) -> InstanceTable:
         self._cursor = self._cursor or self._instance().key
-        result = await self._client.txn(success=[Op.get(self._cursor), Op.get(drain_key(self._cursor))])
-        kvs = (kv for read in result.responses if isinstance(read, RangeResult) for kv in read.kvs)
-        self._found = InstanceTable()
-        self._found.apply(Item(kv.key, kv.value) for kv in kvs)
+        self._found = await self._read(self._cursor)
         return self._found
+
+    async def _read(self, key: bytes) -> InstanceTable:
+        result = await self._client.txn(success=[Op.get(key), Op.get(drain_key(key))])
+        kvs = (kv for read in result.responses if isinstance(read, RangeResult) for kv in read.kvs)
+        table = InstanceTable()
+        table.apply(Item(kv.key, kv.value) for kv in kvs)
+        return table
 
     def _is_published(self, condition: Condition) -> bool:
         instance = self._instance()

@@ -74,29 +74,49 @@ async def test_slow_instance_does_not_yield_to_its_only_sibling_while_that_has_w
 
 
 @pytest.mark.parametrize("count", [6, COUNT])
-async def test_only_a_usable_slow_instance_is_a_slow_peer(env, client, count):
-    own, weightless, elsewhere, *others = slow_instances(env, count)
+async def test_only_a_usable_slow_instance_is_a_hung_peer(env, client, count):
+    own, weightless, elsewhere, *others = (
+        replace(one, responds_late=False) for one in slow_instances(env, count)
+    )
     await put(client, own, replace(weightless, weight=0), replace(elsewhere, routes=("b.example",)))
     await put(client, *(replace(other, state=State.FAILED) for other in others))
     with contextlib.closing(Siblings(client, lambda: own)) as siblings:
 
-        async def finds_slow_peer():
-            return not await siblings.can_replace(Condition.SLOW) and siblings.has_slow_peer()
+        async def finds_hung_peer():
+            return not await siblings.can_replace(Condition.SLOW) and siblings.are_hung()
 
-        assert not any([await finds_slow_peer() for _ in range(QUESTIONS)])
+        assert not any([await finds_hung_peer() for _ in range(QUESTIONS)])
         await put(client, others[-2])
-        await until(finds_slow_peer)
+        await until(finds_hung_peer)
 
 
-async def test_replacement_that_becomes_slow_is_a_slow_peer_at_the_next_question(env, client):
+async def test_replacement_that_hangs_is_a_hung_peer_at_the_next_question(env, client):
     instances = slow_instances(env)
     await put(client, *(replace(one, state=State.FAILED) for one in instances))
     await put(client, replace(instances[30], answer=""))
     with contextlib.closing(Siblings(client, lambda: instances[1])) as siblings:
         assert await finds_replacement(siblings)
-        await put(client, instances[30])
+        await put(client, replace(instances[30], responds_late=False))
         assert not await siblings.can_replace(Condition.SLOW)
-        assert siblings.has_slow_peer()
+        assert siblings.are_hung()
+
+
+@pytest.mark.parametrize("count", [6, COUNT])
+async def test_late_peer_is_remembered_while_it_serves(env, client, count):
+    own, late, *others = slow_instances(env, count)
+    await put(client, own, *others, replace(late, responds_late=True))
+    with contextlib.closing(Siblings(client, lambda: own)) as siblings:
+
+        async def finds_late_peer():
+            return not await siblings.can_replace(Condition.SLOW) and await siblings.has_late_peer()
+
+        async def finds_none():
+            return not await finds_late_peer()
+
+        await until(finds_late_peer)
+        assert all([await finds_late_peer() for _ in range(QUESTIONS)])
+        await put(client, replace(late, state=State.FAILED))
+        await until(finds_none)
 
 
 async def test_brief_faults_continue_the_search(env, client):
