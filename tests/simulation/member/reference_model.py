@@ -32,6 +32,7 @@ class ReferenceModel:
         self.compact_revision = 0
         self.leases = {}  # lease -> TTL in seconds
         self.sessions = {}  # lease of an announced instance -> the session that holds the lease
+        self.in_grace = set()  # leases whose session has ended
         self.attached = {}  # key -> lease
         # Member -> (incarnation, sequence) of its last batch.
         self.last_batches = {}
@@ -56,6 +57,8 @@ class ReferenceModel:
             end = AnnounceEnd.FromString(payload)
             if self.sessions.get(end.lease_id) == end.session and not end.grace_ms:
                 self._end(end.lease_id, expired=False)
+            elif self.sessions.get(end.lease_id) == end.session:
+                self.in_grace.add(end.lease_id)
         if kind not in _REQUESTS:
             return self.timeline.revision, None
         request = _REQUESTS[kind].FromString(payload)
@@ -86,14 +89,20 @@ class ReferenceModel:
                 self._end(lease, expired=True)
 
     def _announce(self, request):
-        """Registers an instance, or assigns it to a new session. Simulated announcers never compete for a key, and
-        never change its value."""
+        """Registers an instance, or assigns it to a new session. Raises RequestFails if another stream holds the key.
+        Simulated announcers never change their value."""
+        owner = self.attached.get(request.key, request.lease_id)
+        if owner != request.lease_id and owner not in self.in_grace:
+            raise RequestFails("InstanceTaken")
+        self.in_grace.discard(request.lease_id)
         if request.lease_id not in self.leases:
             self.leases[request.lease_id] = request.ttl_ms / 1000
             put = pb.PutRequest(key=request.key, value=request.value, lease=request.lease_id)
             effect = evaluate(put, self.timeline, self.leases.__contains__, self.compact_revision)
             self._write(effect.events, self.simulator.next_order())
         self.sessions[request.lease_id] = request.session
+        if owner != request.lease_id:
+            self._end(owner, expired=False)
         return AnnounceResponse(lease_id=request.lease_id, ttl_ms=request.ttl_ms)
 
     def _write(self, events, order):

@@ -1,6 +1,7 @@
 """Simulated announcers. Each one keeps an instance registered over a Readiness.Announce stream to any member."""
 
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse, KeepAlive, Withdraw
+from kvstore.shared import instance
 
 ANNOUNCE = "/kvstore.v1.Readiness/Announce"
 GRACE_S = 0.5
@@ -11,8 +12,8 @@ RETRY_S = 0.02
 class Announcer:
     """Announces one instance, renews it three times per TTL, and reconnects if its stream ends."""
 
-    def __init__(self, schedule, address, lease, ttl_s):
-        self.address, self.lease, self.ttl_s = address, lease, ttl_s
+    def __init__(self, schedule, address, lease, ttl_s, record):
+        self.address, self.lease, self.ttl_s, self.record = address, lease, ttl_s, record
         self.is_silent = False  # the host is dead or cut off, so nothing that it sends arrives
         self.is_killed = False
         self.is_withdrawing = False
@@ -20,6 +21,12 @@ class Announcer:
         self._simulator = schedule.simulator
         self._stream = None
         self._is_waiting = False
+
+    @property
+    def role(self):
+        """What an instance must have in common with its replacements, or None if the instance gets no requests."""
+        record = self.record
+        return (record.service, record.tags, record.routes, record.weight) if record.is_ready else None
 
     def start(self):
         self.connect()
@@ -38,13 +45,18 @@ class Announcer:
             member_id, ANNOUNCE, listener, address=self.address
         )
         announcement = Announcement(
-            key=b"/services/web/%d" % self.lease,
-            value=self.address.encode(),
+            key=self.record.key,
+            value=instance.encode(self.record),
             lease_id=self.lease,
             ttl_ms=round(1000 * self.ttl_s),
             grace_ms=round(1000 * GRACE_S),
         )
         self._send(announce=announcement)
+
+    def attempt(self):
+        """Announces the instance once, and then falls silent."""
+        self.connect()
+        self.is_silent = True
 
     def resume(self, *, reconnects):
         """Ends the silence, on a new stream or on the previous one if that is still open."""

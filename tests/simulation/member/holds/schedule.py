@@ -8,7 +8,10 @@ A Violation names one of these properties. Times are measured by the lease clock
 lease late       an ordinary lease expires after its TTL, also during a hold
 lease early      no lease expires before its TTL
 lease clock      the lease clock stops only around a leader change, so a hold cannot extend leases by stopping it
-instance lost    a running instance stays registered, also through a mass silence that is shorter than the bound
+instance lost    a running instance stays registered, also through a mass silence that is shorter than the bound,
+                 unless the instance has replacements and has been held for 5 s
+replaced held    a mass silence holds an instance with replacements for only 5 s after its TTL or the last return
+name kept        an overdue instance leaves at the first attempt of another announcer with the same name
 hold unbounded   no instance outlives its TTL by more than --max-expiry-hold
 hold needless    an instance outlives its TTL or grace period only during a mass silence or while hosts return
 withdrawal held  a withdrawal takes effect immediately
@@ -21,13 +24,22 @@ from random import Random
 
 from kvstore.guarantees.history import Violation
 from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.shared.instance import Instance, State
 from tests.simulation.member.holds.announcers import GRACE_S, Announcer
 from tests.simulation.member.schedule import Schedule, run_schedule
 from tests.simulation.member.three_members import NO_FAULTS
 
-EVENTS = ("outage", "most hosts die", "few hosts die", "most announcers are killed")
+EVENTS = (
+    "outage",
+    "most hosts die",
+    "few hosts die",
+    "most announcers are killed",
+    "long outage",
+    "most hosts reboot",
+)
 """In an outage, most hosts fall silent and then return, except for one that may have died meanwhile. A host that dies
-leaves its streams open, whereas the streams of a killed announcer close."""
+leaves its streams open, whereas the streams of a killed announcer close. A long outage outlasts the hold of instances
+with replacements, under each leader. After a reboot, new announcers ask for the names of the silent instances."""
 STEP_S = 0.05
 """The interval in seconds between two checks."""
 SLACK_S = 0.25
@@ -39,6 +51,7 @@ LEASE_TTL_S = 2
 SILENT_HOSTS_MIN = 3
 AHEAD_S = 5.0
 """A hold outlasts its cause by at most this many seconds."""
+INSTANCES_PER_REPLACEMENT = 6
 PER_RETURN_S = 0.1
 """A host that reconnects or renews late postpones expiry by this many seconds."""
 
@@ -54,10 +67,7 @@ class HoldSchedule(Schedule):
         self._hold_s = self.options.max_expiry_hold_s
         self._ttl_s = random.choice((1.0, 2.0, 3.0))
         self._hosts = [
-            [
-                Announcer(self, f"10.0.0.{host}", 10 * host + number, self._ttl_s)
-                for number in range(random.randint(1, 3))
-            ]
+            [self._new_announcer(host, number) for number in range(random.randint(1, 3))]
             for host in range(1, random.randint(3 if event == "few hosts die" else 4, 9) + 1)
         ]
         self._announcers = {each.lease: each for host in self._hosts for each in host}
@@ -67,7 +77,24 @@ class HoldSchedule(Schedule):
         self._reading = (0, 0.0)  # the term and the lease clock's time at the previous step
         self._since = {}  # lease -> when its lifetime last restarted
         self._may_hold_until = 0.0
+        self._returned_at = 0.0  # when a silent host last returned
+        self._contested_at = {}  # lease -> when another announcer asked for its name
+        self._replaced = set()  # the leases that a mass silence stopped holding
+        self._checked_ends = 0  # the number of checked entries of `history.lease_ends`
         self._may_stop_until = 0.0  # in simulated time
+
+    def _new_announcer(self, host, number):
+        """Returns an announcer of the service `number`. Some instances differ from the others of their service."""
+        address, lease = f"10.0.0.{host}", 10 * host + number
+        differences = (
+            {"tags": ("v2",)},
+            {"routes": ("a.example",)},
+            {"weight": 1},
+            {"state": State.STARTING},
+        )
+        fields = self._random.choice(differences) if self._random.random() < 0.25 else {}
+        record = Instance(f"web{number}", str(lease), f"{address}:{8000 + number}", **fields)
+        return Announcer(self, address, lease, self._ttl_s, record)
 
     def restart_lifetime(self, lease):
         self._since[lease] = self._time + STEP_S
@@ -112,10 +139,10 @@ class HoldSchedule(Schedule):
             affected_count = random.choice((random.randint(most, count), most))
         affected, others = self._hosts[:affected_count], self._hosts[affected_count:]
         announcers = [each for host in affected for each in host]
-        survives = self._event == "outage" and self._hold_s > 0
+        survives = self._event in ("outage", "long outage") and self._hold_s > 0
         returning = affected[random.randint(0, 1) :] if survives else []
         self._doomed |= {each.lease for host in affected if host not in returning for each in host}
-        is_mass_silence = self._event in ("outage", "most hosts die")
+        is_mass_silence = self._event not in ("few hosts die", "most announcers are killed")
         for announcer in announcers:
             if self._event == "most announcers are killed":
                 announcer.kill()
@@ -134,11 +161,18 @@ class HoldSchedule(Schedule):
             self._check_status(is_holding=self._hold_s > 0)
         if others and (is_mass_silence or len(others[0]) > 1):  # a minority must remain a minority
             self._withdraw(others[0][0])
+        if self._event == "most hosts reboot":
+            self._reboot(affected, others)
+        long_s = AHEAD_S + 1.0 if self._event == "long outage" else 0
+        if long_s:
+            self._run(long_s)
         # The remaining time of the bound must cover the hosts' return.
         spare_s = min(max(0.0, self._hold_s - self._ttl_s / 3 - 2.0), 8.0)
         self._run(random.uniform(0, spare_s / 2) if is_mass_silence else 0)
         for _ in range(self._leader_changes):
             self._change_leader()
+            if long_s:
+                self._run(self._ttl_s + long_s)
         self._run(random.uniform(0, spare_s / 2))
         for host in returning:
             self.simulator.schedule(random.uniform(0, 1.0), partial(self._resume, host))
@@ -160,7 +194,29 @@ class HoldSchedule(Schedule):
                 announcer.connect()
         self.simulator.schedule(self._random.uniform(0.2, 0.6), partial(self._reconnect_continually, host))
 
+    def _reboot(self, hosts, others):
+        """Lets new announcers ask once for the names of silent instances and of a running one. The announcers of the
+        silent hosts then start, and must get their names."""
+        silent = [each for host in hosts for each in host]
+        running = [each for host in others for each in host if not each.is_withdrawing]
+        for old in silent + running[:1]:
+            record = replace(old.record, state=State.STARTING)
+            new = Announcer(self, old.address, old.lease + 500, self._ttl_s, record)
+            if old.is_silent:
+                self._announcers[new.lease] = new
+                self._contested_at[old.lease] = self._time
+                self.counts["contested_instances"] += old.lease in self._registered
+                self.simulator.schedule(2 * SLACK_S, partial(self._start_late, new))
+            if old.lease in self._registered:
+                new.attempt()
+        self._run(3 * SLACK_S)
+
+    def _start_late(self, announcer):
+        announcer.is_silent = False
+        announcer.start()
+
     def _resume(self, host):
+        self._returned_at = self._time + STEP_S
         self._allow_returns(1)
         reconnects = self._random.random() < 0.5
         for announcer in host:
@@ -185,7 +241,8 @@ class HoldSchedule(Schedule):
             or any(member.process is None for member in self.members.values())
         ):
             self._run(STEP_S)
-        self._run(self._random.uniform(0, self._ttl_s + 1.0))
+        # A restarted member knows nothing of a hold until the leader's next heartbeat.
+        self._run(self._random.uniform(SLACK_S, self._ttl_s + 1.0))
 
     def _is_holding(self):
         return self._leader().machine.lessor.hold.held_count > 0
@@ -197,21 +254,42 @@ class HoldSchedule(Schedule):
         self._may_hold_until = min(until, self._time + STEP_S + AHEAD_S)
 
     def _check_step(self):
-        for end in self.history.lease_ends:
-            if end.lease in self._announcers and end.lease not in self._doomed:
-                raise Violation("instance lost", f"{self._event}: {end}")
+        for end in self.history.lease_ends[self._checked_ends :]:
+            self._check_end(end)
+        self._checked_ends = len(self.history.lease_ends)
         leader = self._leader()
         if leader is None:
             if self.simulator.now > self._may_stop_until:
                 raise Violation("progress", "the cluster has no leader")
             return
         self._advance_time(leader)
-        hosts = [host for host in self._hosts if any(each.lease in self._registered for each in host)]
+        counted = self._registered.keys() | self._replaced
+        hosts = [host for host in self._hosts if any(each.lease in counted for each in host)]
         silent_count = sum(host[0].is_silent for host in hosts)
         if silent_count >= SILENT_HOSTS_MIN and 2 * silent_count > len(hosts):
             self._may_hold_until = self._time + STEP_S + AHEAD_S
         for lease in self._registered:
             self._check_age(lease, self._time - self._since.setdefault(lease, self._time))
+
+    def _check_end(self, end):
+        """Raises Violation if a lease has ended although its instance must stay."""
+        announcer = self._announcers.get(end.lease)
+        if announcer is None:
+            return
+        held_s = self._time - self._since.pop(end.lease, self._time) - self._ttl_s
+        registered = [each for each in self._announcers.values() if each.lease in self._registered]
+        if held_s > AHEAD_S - SLACK_S and self._has_replacements(announcer, [announcer, *registered]):
+            self._replaced.add(end.lease)
+            self.counts["replaced_instances"] += held_s < self._hold_s - SLACK_S
+        elif end.lease not in self._doomed:
+            raise Violation("instance lost", f"{self._event}: {end}")
+
+    def _has_replacements(self, announcer, announcers):
+        """Returns whether enough of the given announcers of the same service are running and have the same role."""
+        service = [each for each in announcers if each.record.service == announcer.record.service]
+        running = [each for each in service if not (each.is_silent or each.is_killed or each.is_withdrawing)]
+        count = sum(each.role == announcer.role for each in running)
+        return announcer.role is not None and count * INSTANCES_PER_REPLACEMENT >= len(service)
 
     def _advance_time(self, leader):
         previous_term, previous_time = self._reading
@@ -241,6 +319,13 @@ class HoldSchedule(Schedule):
                 raise Violation("hold unbounded", text)
             if overdue_s > 0 and self._time > self._may_hold_until + SLACK_S:
                 raise Violation("hold needless", text)
+            if self._time > self._contested_at.get(lease, self._time) + SLACK_S:
+                raise Violation("name kept", text)
+            held_s = min(overdue_s, self._time - self._returned_at - SLACK_S)
+            if held_s > AHEAD_S + PER_RETURN_S and self._has_replacements(
+                announcer, self._announcers.values()
+            ):
+                raise Violation("replaced held", text)
 
     def _check_status(self, *, is_holding):
         replies = []
@@ -265,8 +350,8 @@ class HoldSchedule(Schedule):
 
 
 def run(seed, on_trace=None):
-    """Runs the schedule of a seed, and returns its Outcome. Any eight consecutive seeds run each event with and without
-    a leader change."""
+    """Runs the schedule of a seed, and returns its Outcome. Any twelve consecutive seeds run each event with and
+    without a leader change."""
     random = Random(seed)
     options = replace(
         NO_FAULTS,
@@ -281,6 +366,9 @@ def run(seed, on_trace=None):
         step_items=random.choice((3, 1_000)),
         max_expiry_hold_s=random.choice((0.0, 5.0, 5.0, 8.0, 8.0, 8.0, 15.0, 60.0)),
     )
+    event = EVENTS[seed % len(EVENTS)]
+    if event == "long outage":
+        options = replace(options, max_expiry_hold_s=60.0)
     leader_changes = random.randint(1, 2) if seed // len(EVENTS) % 2 else 0
-    kind = partial(HoldSchedule, event=EVENTS[seed % len(EVENTS)], leader_changes=leader_changes)
+    kind = partial(HoldSchedule, event=event, leader_changes=leader_changes)
     return run_schedule(seed, on_trace, options=options, kind=kind)

@@ -5,12 +5,15 @@ import pytest
 from tests.simulation.member.holds.schedule import run
 from tests.support.depth import scaled
 
-LEADER_CHANGE_SEEDS = (4, 5)
-"""In these schedules, the leader changes during a hold. The hosts return in the first, and are dead in the second."""
+LEADER_CHANGE_SEEDS = (10, 19)
+"""In these schedules, the leader changes during a hold, and instances are replaced. The hosts return in the first, and
+are dead in the second."""
+REBOOT_SEEDS = (5, 11)
+"""In these schedules, new announcers ask for the names of held instances."""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1, scaled(32) + 1))
+@pytest.mark.parametrize("seed", range(1, scaled(36) + 1))
 def test_holds_end_and_keep_only_instances(seed):
     outcome = run(seed)
     assert not outcome.violation, f"seed {seed}: {outcome.violation}"
@@ -18,3 +21,6 @@ def test_holds_end_and_keep_only_instances(seed):
     if seed in LEADER_CHANGE_SEEDS:
         assert outcome.counts["leader_changes_during_holds"]
         assert outcome.counts["withdrawals_during_holds"]
+        assert outcome.counts["replaced_instances"]
+    if seed in REBOOT_SEEDS:
+        assert outcome.counts["contested_instances"]
