@@ -52,7 +52,8 @@ from kvstore.member.replication.recovery import Start
 from kvstore.member.replication.slow_leader import SlowLeader
 from kvstore.member.replication.state_comparison import StateComparison
 from kvstore.member.settings.config import Config
-from kvstore.member.state.hold_factory import HoldFactory
+from kvstore.member.state.expiry_hold import ExpiryHold
+from kvstore.member.state.instance_roles import read_role
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.wal.writer import WalWriter
 from kvstore.rpc import Methods
@@ -112,6 +113,7 @@ class Member:
             PeerMessage.FOLLOWER_NEEDS: self.driver.trimmer.noticed,
             PeerMessage.RENEWALS_DELAYED: self.lease_manager.clock.noticed,
             PeerMessage.HELD_INSTANCES: self.hold_report.noticed,
+            PeerMessage.LATE_HOSTS: self.hold_report.noticed_hosts,
             PeerMessage.APPLIED: self.lag.noticed,
             PeerMessage.BAD_COPY: self._bad_copy_reported,
             **self.comparison.handlers(),
@@ -267,13 +269,12 @@ def assemble(
         now=clock.now,
         call_later=clock.call_later,
         timeout_s=timeout_s,
-        new_hold=HoldFactory(
-            machine,
+        new_hold=lambda: ExpiryHold(
             config.max_expiry_hold_s,
-            was_holding=lambda: hold_report.was_holding,
-            now=clock.now,
-            on_turn=driver.on_turn,
-        ).new_hold,
+            lambda key: read_role(machine.keyspace, key),
+            is_inherited=hold_report.was_holding,
+            missing_hosts=hold_report.late_hosts,
+        ),
     )
     member_changes = MemberChanges(
         driver,

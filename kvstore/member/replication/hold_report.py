@@ -29,6 +29,8 @@ class HoldReport:
         """The number of instances that the leader keeps beyond their deadline."""
         self.was_holding = False
         """Whether the latest known count of any leader is above 0. Unlike `held_count`, it outlasts an election."""
+        self.late_hosts: list[int] = []
+        """The late hosts of the latest hold. A new leader has no leases of those whose instances were replaced."""
         self._valid_ticks = 0
         self._held_since = math.inf  # on the leader
 
@@ -41,7 +43,10 @@ class HoldReport:
         self._log(count)
         if is_leading:
             if count or self.was_holding:
+                self.late_hosts = lessor.hold.late_hosts() if count else []
+                hosts = b"".join([_COUNT.pack(host) for host in self.late_hosts])
                 for peer in membership.peers(driver.node.conf, driver.member_id):
+                    self._peers.notify(peer, PeerMessage.LATE_HOSTS, hosts)
                     self._peers.notify(peer, PeerMessage.HELD_INSTANCES, _COUNT.pack(count))
             self.held_count, self.was_holding, self._valid_ticks = count, count > 0, 0
         elif self._valid_ticks:
@@ -62,3 +67,8 @@ class HoldReport:
         if from_id == self._driver.leader_id and len(payload) == _COUNT.size:
             (self.held_count,) = _COUNT.unpack(payload)
             self.was_holding, self._valid_ticks = self.held_count > 0, NOTICE_VALID_TICKS
+
+    def noticed_hosts(self, from_id: int, payload: bytes) -> None:
+        """Handles the leader's late hosts."""
+        if from_id == self._driver.leader_id and len(payload) % _COUNT.size == 0:
+            self.late_hosts = [host for (host,) in _COUNT.iter_unpack(payload)]

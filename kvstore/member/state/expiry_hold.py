@@ -90,8 +90,8 @@ class _Instance:
 
 class ExpiryHold:
     """Decides for how long an overdue instance stays. `max_s` is the most seconds beyond its deadline.
-    `is_inherited` says that the previous leader was holding instances, and `missing_hosts` are the hosts whose
-    instances that leader removed meanwhile."""
+    `is_inherited` says that the previous leader was holding instances, and `missing_hosts` are that leader's
+    late_hosts(), some of which may have no instances left."""
 
     def __init__(
         self,
@@ -119,6 +119,10 @@ class ExpiryHold:
         """The number of instances that are past their deadline and held."""
         return len(self._limits)
 
+    def late_hosts(self) -> list[int]:
+        """Returns the hosts that were late at the last check()."""
+        return [host_id for host_id, host in self._hosts.items() if host.is_late(self._checked_at)]
+
     def identify(self, lease_id: int, key: bytes) -> None:
         """Records the key of an announced instance, or b"" if the key is unknown."""
         self._replacements.add(lease_id, key)
@@ -135,9 +139,8 @@ class ExpiryHold:
         host = instance.host
         instance.late_at, host.heard_at = now + instance.late_after_s, now
         instance.is_disconnected, instance.is_contested = False, False
-        if (
-            now < host.missing_until
-        ):  # The host has returned, although it may have no lease left to reconnect to.
+        # A missing host has returned, although it may have no lease left to reconnect to.
+        if now < host.missing_until:
             host.missing_until, has_reconnected = -math.inf, not is_late
         if has_reconnected or is_late or now < self._silence_until:
             instance.may_close_until = now + ttl_ms / 1000

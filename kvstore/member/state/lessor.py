@@ -26,7 +26,6 @@ from kvstore import errors
 from kvstore.member.state.encoding.records import LEASE_KEYS, LEASES
 from kvstore.member.state.expiry_hold import ExpiryHold
 from kvstore.member.state.replacements import instance_key
-from kvstore.member.state.sessions import host_of
 from kvstore.member.state.storage.tables import ID, Tables
 from kvstore.pb.internal_pb2 import LeaseRecord
 from kvstore.shared.scheduler import Budget, Job, Scheduler, blocking_scheduler
@@ -107,8 +106,6 @@ class Lessor:
         """While this member is being promoted: the IDs of the leases that have no deadline yet."""
         self._checkpoints = LeaseCheckpoints(self._leases.get)
         self.hold = ExpiryHold()  # empty unless this member is the leader
-        self.expired_hosts: set[int] = set()
-        """The hosts whose instances have expired since HoldFactory last emptied this set. It is not replicated."""
 
     # Replicated
 
@@ -258,11 +255,6 @@ class Lessor:
         the instance if its TTL has passed. This has no effect on a follower, or on the replicated state."""
         if self.leading and self.hold.contest(lease.id):
             self._set_deadline(lease, 0.0)
-
-    def note_expiry(self, lease: Lease) -> None:
-        """Records the host of an instance that has expired, in case this member is elected during a hold."""
-        if lease.session:
-            self.expired_hosts.add(host_of(lease.session))
 
     def _identify_instance(self, lease: Lease) -> None:
         if lease.session:

@@ -10,7 +10,6 @@ from kvstore import errors
 from kvstore.member.commands import Kind
 from kvstore.member.state import sessions
 from kvstore.member.state.expiry_hold import AHEAD_S, ExpiryHold
-from kvstore.member.state.hold_factory import HoldFactory
 from kvstore.member.state.instance_roles import read_role
 from kvstore.member.state.lessor import Lessor
 from kvstore.pb.internal_pb2 import Announce, LeaseExpire
@@ -429,28 +428,18 @@ def test_rejected_announcement_ends_the_hold_only_on_the_leader(replica, is_lead
     assert lessor.tick(3.01) == ([1] if is_leader else [])
 
 
-@pytest.mark.parametrize(
-    ("was_holding", "elected_at", "is_held"), [(True, 10.0, True), (False, 10.0, False), (True, 61.0, False)]
-)
-def test_new_leader_counts_the_hosts_that_expired_in_the_current_hold(
-    replica, was_holding, elected_at, is_held
-):
-    state, on_turn, lessor = {"now": 0.0, "was_holding": was_holding}, [], replica.machine.lessor
-    factory = HoldFactory(
-        replica.machine,
-        60.0,
-        was_holding=lambda: state["was_holding"],
-        now=lambda: state["now"],
-        on_turn=on_turn,
-    )
+@pytest.mark.parametrize("is_held", [True, False])
+def test_new_leader_counts_the_late_hosts_of_an_inherited_hold(replica, is_held):
+    lessor = replica.machine.lessor
     for host in range(1, 6):
         announce(replica, replace(WEB, id=str(host), weight=host), host, host)
-    replaced = [2, 3, 4]
+    assert lessor.promote(0.0, lambda: ExpiryHold(60.0))
+    lessor.renew([1], 1.4)
+    assert lessor.tick(1.5) == []
+    late_hosts, replaced = lessor.hold.late_hosts(), [2, 3, 4]
     expiry = LeaseExpire(term=replica.term, IDs=replaced, sessions=[lessor.get(n).session for n in replaced])
     replica.do(Kind.LEASE_EXPIRE, expiry)
-    on_turn[0]()
-    state.update(now=elected_at, was_holding=True)
-    assert lessor.promote(0.0, factory.new_hold)
+    assert lessor.promote(0.0, lambda: ExpiryHold(60.0, is_inherited=is_held, missing_hosts=late_hosts))
     expired = []
     for step in range(1, 40):
         lessor.renew([1], step / 2)

@@ -87,7 +87,6 @@ class LeaseCommands:
             for lease_id, session, grant_index in expired_leases:
                 lease = self._lessor.get(lease_id)
                 if lease is not None and lease.session == session and grant_index in (0, lease.grant_index):
-                    self._lessor.note_expiry(lease)
                     yield from self._end_lease(lease_id)
                     self._keyspace.end()  # each lease gets a separate revision
                 if self._keyspace.budget.should_yield():

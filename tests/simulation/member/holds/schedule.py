@@ -173,7 +173,8 @@ class HoldSchedule(Schedule):
             self._change_leader()
             if long_s:
                 self._run(self._ttl_s + long_s)
-        self._run(random.uniform(0, spare_s / 2))
+        # A hold outlasts a silence by no more than the leader has seen of it, which must cover the second of returns.
+        self._run(max(random.uniform(0, spare_s / 2), 1.0 if self._leader_changes and returning else 0))
         for host in returning:
             self.simulator.schedule(random.uniform(0, 1.0), partial(self._resume, host))
         self._run(1.0)
