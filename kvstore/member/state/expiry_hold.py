@@ -112,6 +112,7 @@ class ExpiryHold:
         self._returns_until = -math.inf  # the end of the hold that returning hosts have caused
         self._silence_until = -math.inf  # the end of the hold that a mass silence has caused
         self._silent_since = math.inf
+        self._last_silence_began_at = math.inf  # unlike `_silent_since`, it outlasts the silence
         self._checked_at = -math.inf
 
     @property
@@ -215,6 +216,7 @@ class ExpiryHold:
             late_count += host.is_late(now)
         if late_count >= SILENT_HOSTS_MIN and 2 * late_count > len(self._hosts):
             self._silent_since = min(self._silent_since, now)
+            self._last_silence_began_at = self._silent_since
             ahead_s = min(LATE_MARGIN_S + now - self._silent_since, AHEAD_S)
             self._silence_until = max(self._silence_until, now + ahead_s)
         else:
@@ -257,6 +259,9 @@ class ExpiryHold:
         return self._silence_until
 
     def _is_on_time(self, lease_id: int) -> bool:
-        """Returns whether an instance has an open stream, and was not late at the last check()."""
+        """Returns whether an instance has an open stream, was not late at the last check(), and has renewed during the
+        silence. An instance with a long TTL may be silent too, without being late yet."""
         instance = self._instances.get(lease_id)
-        return instance is not None and not instance.is_disconnected and self._checked_at <= instance.late_at
+        if instance is None or instance.is_disconnected or self._checked_at > instance.late_at:
+            return False
+        return instance.late_at - instance.late_after_s >= self._last_silence_began_at

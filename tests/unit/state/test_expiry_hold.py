@@ -256,6 +256,16 @@ def test_instance_with_another_role_or_without_requests_is_no_replacement(roles)
     assert not fleet.removals()
 
 
+@pytest.mark.parametrize("renews", [False, True])
+def test_instance_with_a_long_ttl_is_a_replacement_only_once_it_has_renewed(renews):
+    fleet = Fleet(6, role=same_role)
+    fleet.connect(0, ttl_ms=60_000)
+    for lease_id in fleet.leases(0):
+        fleet.lessor.get(lease_id).ttl_ms = 60_000
+    fleet.run(15, heard=[0] * renews)
+    assert bool(fleet.removals()) == renews
+
+
 def test_instance_whose_stream_has_closed_is_no_replacement():
     fleet = Fleet(4, role=same_role)
     fleet.run(6.9, heard=[0])
