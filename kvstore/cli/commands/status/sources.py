@@ -23,7 +23,7 @@ from kvstore.cli.run import explain
 from kvstore.client import contexts
 from kvstore.client.errors import ConnectionLost, PermissionDenied
 from kvstore.client.rpc.methods import STATUS
-from kvstore.pb.etcdserverpb_pb2 import StatusRequest
+from kvstore.pb.etcdserverpb_pb2 import StatusRequest, StatusResponse
 from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
 from kvstore.services.certificates.records import Records
 from kvstore.shared.context_file import UP_FILE, location
@@ -129,13 +129,13 @@ async def _ask_store(settings: Settings, directory: str, facts: Facts) -> None:
     effect, facts.is_outdated = "cannot read the sites from the store", True
     try:
         async with asyncio.timeout(timeout_s), settings.client() as client:
-            await _find_current_member(client, facts)
+            await _find_current_member(client, facts, timeout_s / 4)
             await _read_store(client, facts)
             effect = "the sites may be out of date"
             if facts.routes is not None:
                 await client.get(ROUTES_ROOT)  # Unlike the other reads, this one needs a quorum.
             facts.is_outdated = False
-            await _read_alarms(client, facts)
+            await asyncio.gather(_read_alarms(client, facts), _read_member(client, facts))
     except aio.ClientError as error:
         is_local = isinstance(error, aio.Unreachable) and not error.by_tls and settings.context == "up"
         reason = (
@@ -155,19 +155,36 @@ async def _read_alarms(client: aio.Client, facts: Facts) -> None:
         facts.alarms = {alarm.kind for alarm in await client.alarms()}
 
 
-async def _find_current_member(client: aio.Client, facts: Facts) -> None:
-    """Reads a member's status, and moves the client on until that member is not behind. Raises CommandFailed."""
-    caller = client.caller
-    for _ in range(MEMBER_ATTEMPTS):
-        try:
-            member = await caller.read(STATUS, StatusRequest(), leader=False)
-        except aio.ClientError:
-            return  # The next read reports the error.
+async def _read_member(client: aio.Client, facts: Facts) -> StatusResponse | None:
+    """Records what the member in use knows about an expiry hold and about members that are behind."""
+    with contextlib.suppress(aio.ClientError):  # The other reads report the error.
+        member = await client.caller.read(STATUS, StatusRequest(), leader=False)
         facts.held_count, facts.members_behind = member.kvstore_held_instances, member.kvstore_members_behind
-        if all(lagging.ID != member.header.member_id for lagging in facts.members_behind):
-            return
-        caller.note(caller.choice.pinned, ConnectionLost("the member is behind"))
-    raise CommandFailed("only members that are behind respond; add another member to --endpoints")
+        return member
+    return None
+
+
+async def _find_current_member(client: aio.Client, facts: Facts, timeout_s: float) -> None:
+    """Moves the client to a member that has a leader and is not behind, if it finds one within `timeout_s`. Raises
+    CommandFailed if only members that are behind respond, and ClientError if none does."""
+    with contextlib.suppress(PermissionDenied):  # This read connects, and a gRPC proxy has it cached.
+        await client.get(ROUTES_ROOT, prefix=True, serializable=True)
+    caller, usable_endpoint, is_behind = client.caller, None, False
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            for _ in range(MEMBER_ATTEMPTS):
+                if (member := await _read_member(client, facts)) is None:
+                    break
+                is_behind = any(one.ID == member.header.member_id for one in facts.members_behind)
+                if member.leader and not is_behind:
+                    return
+                if not is_behind:
+                    usable_endpoint = caller.choice.pinned
+                caller.note(caller.choice.pinned, ConnectionLost("the member may lack recent changes"))
+    if usable_endpoint is not None:
+        caller.choice.answered(usable_endpoint)
+    elif is_behind:
+        raise CommandFailed("only members that are behind respond; add another member to --endpoints")
 
 
 async def _read_store(client: aio.Client, facts: Facts) -> None:
