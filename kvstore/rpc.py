@@ -27,6 +27,9 @@ or gRPC proxy, so its common name does not identify the user."""
 LEAVES_LAGGING_MEMBER: Final = "kvstore-leave-if-behind"
 """The request metadata that asks a member to end a stream while that member is behind the others. etcd ignores it."""
 
+REPORT_BYTES_MAX: Final = 4096
+"""The largest drain report that a member keeps, which names about 50 instances. A larger report confirms nothing."""
+
 BACKUP_ROLE = "kvstore:backup"
 """The role that lets a user who may read all keys save snapshots. That permission alone is not enough, because a
 snapshot also contains the password hashes. The role is stored like any other, and has no special meaning to etcd."""

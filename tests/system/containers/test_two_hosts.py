@@ -271,3 +271,33 @@ async def test_only_containers_that_serve_get_traffic(site, tmp_path):
     await host.run("docker", "kill", f"--signal={int(signal.SIGRTMIN) + 3}", "web")
     await site.until_states({})
     assert await host.run("docker", "inspect", "--format={{.State.Running}}", "web") == "true"
+
+
+async def test_hosts_with_the_same_container_names_are_switched_one_after_the_other(site):
+    async def switch(host):
+        command = [*host.enter, *KVCTL, f"--endpoints={ENDPOINT}", "services", "switch", "web", "web-2"]
+        program = await site.programs.start("switch", command, {"DOCKER_HOST": host.engine.url})
+        return await program.wait_exit(), "\n".join(program.lines)
+
+    for host in (site.alpha, site.beta):
+        await host.start_container("web", *PUBLISHED_WEB_OPTIONS, command=server(f"{host.name}-1"))
+        await site.announcer(host)
+    await site.proxy(site.alpha)
+    await until_responses(site.alpha, "alpha-1", "beta-1")
+    await site.alpha.start_container("web-2", *PUBLISHED_WEB_OPTIONS, command=server("alpha-2"))
+    status, output = await switch(site.alpha)
+    assert status == 0 and "web on alpha has no requests" in output, output
+    assert await responses(site.alpha) == {"alpha-2", "beta-1"}
+
+    await site.beta.start_container(
+        "web-2", *PUBLISHED_WEB_OPTIONS, command=[sys.executable, "-c", "exit(3)"]
+    )
+    status, output = await switch(site.beta)
+    assert status == 1 and "web-2 exited with status 3" in output, output
+    assert await responses(site.alpha) == {"alpha-2", "beta-1"}
+
+    await site.beta.run("docker", "rm", "web-2")
+    await site.beta.start_container("web-2", *PUBLISHED_WEB_OPTIONS, command=server("beta-2"))
+    status, output = await switch(site.beta)
+    assert status == 0 and "web on beta has no requests" in output, output
+    assert await responses(site.alpha) == {"alpha-2", "beta-2"}

@@ -14,11 +14,9 @@ from kvstore.member.api.context import Context
 from kvstore.member.api.host_conditions import read_hosts
 from kvstore.member.state.encoding.key_ranges import key_range, overlap
 from kvstore.pb.readiness_pb2 import DrainReport, HintsRequest, Router, RoutersRequest, RoutersResponse
-from kvstore.rpc import StreamCall, UnaryCall
+from kvstore.rpc import REPORT_BYTES_MAX, StreamCall, UnaryCall
 from kvstore.shared.scheduler import Job
 
-REPORT_BYTES_MAX: Final = 4096
-"""The largest report that is kept, which names about 50 instances with requests. A larger report confirms nothing."""
 NAME_LENGTH_MAX: Final = 100
 CUT_OFF_RETRANSMISSIONS: Final = 5
 """The number of unanswered retransmissions after which a router's host counts as cut off. They take about 1 s."""
@@ -62,6 +60,7 @@ class Routers:
                     report = DrainReport.FromString(entry.report)
                     router.name, router.revision = report.name[:NAME_LENGTH_MAX], report.revision
                     router.request_count = report.request_counts.get(key, 0)
+                    router.stream_count = report.stream_counts.get(key, 0)
                 response.routers.append(router)
             yield
         context.reply(call, response)

@@ -9,9 +9,11 @@ import aiohttp
 from aiohttp import web
 
 from kvstore.client import Client
-from kvstore.shared.instance import Instance, drain_key, encode
+from kvstore.shared.instance import ROOT, Instance, drain_key, drained_key, encode
 from tools.launcher.routing import Environment, environment, http_server
 from tools.launcher.waiting import until
+
+IN_PROGRESS = "has requests in progress"
 
 
 @dataclass
@@ -59,6 +61,11 @@ class Site:
         kvs = (await self.client.get(drain_key(self.instances[name].key))).kvs
         return json.loads(kvs[0].value) if kvs else None
 
+    async def drains(self):
+        """Returns the keys of all drains."""
+        kvs = (await self.client.get(ROOT, prefix=True)).kvs
+        return [kv.key for kv in kvs if drained_key(kv.key)]
+
     async def proxy(self, *flags):
         """Starts a built-in proxy, and returns its program and its URL."""
         words = "route", "builtin", f"--service={self.env.service}", "--listen=127.0.0.1:0"
@@ -81,6 +88,16 @@ class Site:
     async def switch(self, *words):
         """Returns the exit status and the output of a switch."""
         return await outcome(await self.start_switch(*words))
+
+
+async def serving(site, url):
+    return {await site.visit(url) for _ in range(6)}
+
+
+async def until_serving(site, url, names):
+    async with asyncio.timeout(10):
+        while await serving(site, url) != names:
+            pass
 
 
 async def outcome(program):

@@ -1,0 +1,99 @@
+"""Names and IDs mean this host's containers, whose engine also tells whether they have exited."""
+
+import pytest
+from aiohttp import web
+
+from tests.integration.routing.switching.site import outcome
+
+STORES = ("kvstore",)
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def containers(tmp_path_factory, monkeypatch):
+    """The status of each container of the engine on the host `here`, by name. A container's ID repeats its name."""
+    statuses, path = {}, tmp_path_factory.mktemp("engine") / "s"
+
+    async def respond(request):
+        if not request.path.endswith("/json"):
+            return web.json_response({"Name": "here", "ApiVersion": "1.41"})
+        word = request.path.split("/")[-2]
+        for name, status in statuses.items():
+            if (name * 64).startswith(word):
+                state, config = {"Status": status, "ExitCode": 3}, {"Labels": {"kvstore.service": "web"}}
+                return web.json_response({"Name": f"/{name}", "State": state, "Config": config})
+        return web.json_response({"message": "no such container"}, status=404)
+
+    runner = web.ServerRunner(web.Server(respond))
+    await runner.setup()
+    await web.UnixSite(runner, path).start()
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{path}")
+    yield statuses
+    await runner.cleanup()
+
+
+async def announce(site, host, *names):
+    for name in names:
+        await site.announce(f"{host}:{name}", name=name, host=host)
+
+
+async def drained(site):
+    return [key.decode().split("/")[-2] for key in await site.drains()]
+
+
+@pytest.mark.parametrize("words", [("blue", "green"), ("blue" * 3, "green" * 12)])
+async def test_names_and_ids_mean_the_containers_of_this_host(site, containers, words):
+    await site.proxy()
+    containers.update(blue="running", green="running")
+    for host in ("here", "there"):
+        await announce(site, host, "blue", "green")
+    status, output = await site.switch(*words)
+    assert status == 0 and "green on here is ready, and blue on here gets no new requests" in output
+    assert await drained(site) == ["here:blue"]
+
+
+@pytest.mark.parametrize("words", [("there:blue", "there:green"), ("there:blue", "red")])
+async def test_remote_containers_are_found_by_their_id_or_a_name_without_a_namesake(site, containers, words):
+    await site.proxy()
+    containers.update(blue="running", green="running")
+    await announce(site, "here", "blue", "green")
+    await announce(site, "there", "blue", "green", "red")
+    assert (await site.switch(*words))[0] == 0
+    assert await drained(site) == ["there:blue"]
+
+
+async def test_an_unrelated_engine_does_not_make_a_serving_instance_look_crashed(site, containers):
+    await site.proxy()
+    containers.update(blue="running")
+    await announce(site, "there", "blue", "green")
+    assert (await site.switch("blue", "green"))[0] == 0
+    assert await drained(site) == ["there:blue"]
+
+
+async def test_an_exited_container_fails_immediately_whatever_other_hosts_run(site, containers):
+    await site.proxy()
+    containers.update(blue="running", green="exited")
+    await announce(site, "here", "blue")
+    await announce(site, "there", "green")
+    status, output = await site.switch("blue", "green", "--timeout=1h")
+    assert status == 1 and "green exited with status 3" in output and not await site.drains()
+
+
+async def test_a_restarting_container_is_awaited(site, containers):
+    await site.proxy()
+    containers.update(blue="running", green="restarting")
+    await announce(site, "here", "blue")
+    status, output = await site.switch("blue", "green", "--timeout=0.5s")
+    assert status == 1 and "exited with status 3, and is restarting" in output.splitlines()[-1]
+    switch = await site.start_switch("blue", "green")
+    await switch.wait_line("is restarting")
+    containers.update(green="running")
+    await announce(site, "here", "green")
+    assert (await outcome(switch))[0] == 0
+
+
+async def test_a_crashed_container_is_replaced_although_a_replica_serves(site, containers):
+    containers.update(blue="exited", green="running")
+    await announce(site, "here", "green")
+    status, output = await site.switch("blue", "green")
+    assert status == 0 and "blue is not announced" in output
