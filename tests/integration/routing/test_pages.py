@@ -143,19 +143,9 @@ def test_a_traefik_rule_works_alongside_routes(tmp_path):
 
 SYSTEMCTL = """#!/bin/sh
 port=${2#web@}; . ./$port.env
-[ -e web-$port.pid ] && ./docker stop web-$port
+[ -e web-$port.pid ] && kill $(cat web-$port.pid) && tail --pid=$(cat web-$port.pid) -f /dev/null
 eval "exec $(sed -n "s/^ExecStart=//p" web@.service | sed "s/%i/$port/g")" >>$port.log 2>&1 &
 echo $! >web-$port.pid
-"""
-DOCKER = """#!/bin/sh
-case $1 in
-stop) kill $(cat $2.pid); tail --pid=$(cat $2.pid) -f /dev/null ;;
-run)
-    for port; do :; done
-    tag=$(echo "$*" | sed 's/.* kvstore.tags=\\([^ ]*\\) .*/\\1/')
-    kvctl announce web --address 127.0.0.1:$port --tag $tag --check / -- $tag/server $port >>$port.log 2>&1 &
-    echo $! >web-$port.pid ;;
-esac
 """
 SERVER = "#!/bin/sh\nexec python3 -m kvstore.demo.webserver version $1\n"
 DEPLOY_STEPS = """
@@ -165,12 +155,12 @@ for port in 9001 9002 9003; do
     ./systemctl restart web@$port
 done
 kvctl services wait web --ready 3 --tag v1
-bash deploy.sh v2 v1
+bash update.sh v2 v1
 kvctl services wait web --ready 3 --tag v2 --timeout 1s
 ```
 
 ```sh
-bash deploy.sh bad v2 2>bad.log; echo "status $?"
+bash update.sh bad v2 2>bad.log; echo "status $?"
 ```
 ```text
 status 1
@@ -179,24 +169,20 @@ status 1
 ```sh
 grep 'after 8 s only 2 of 3' bad.log
 kvctl services wait web --ready 3 --tag v2 --timeout 1s
-sed -n '/^for/,$p' deploy.sh >>docker.sh
-bash docker.sh v1 v2
-kvctl services wait web --ready 3 --tag v1 --timeout 1s
 ```
 """
 
 
 @pytest.mark.deep
 def test_deploy_script(tmp_path: Path) -> None:
-    """The script runs with stand-ins for systemctl and docker. One version never becomes ready."""
+    """The script runs with a stand-in for systemctl. One version never becomes ready."""
     for name, text in {
         "systemctl": SYSTEMCTL,
-        "docker": DOCKER,
         "v1": SERVER,
         "v2": SERVER,
         "bad": "#!/bin/sh\nsleep 60\n",
     }.items():
-        program = tmp_path / name if text in (SYSTEMCTL, DOCKER) else tmp_path / name / "server"
+        program = tmp_path / name if text == SYSTEMCTL else tmp_path / name / "server"
         program.parent.mkdir(exist_ok=True)
         program.write_text(text)
         program.chmod(0o755)

@@ -24,7 +24,7 @@ class Docker:
 
     def __init__(self, site):
         self._site = site
-        self._mounts = [f"{path}:{path}:ro" for path in ("/usr", APPLICATION, site.switches)]
+        self.mounts = [f"{path}:{path}:ro" for path in ("/usr", APPLICATION, site.switches)]
 
     async def start(self):
         flags = ["--bridge=", "--bip=172.17.0.1/16", "--live-restore=false"]
@@ -36,7 +36,7 @@ class Docker:
         return await asyncio.to_thread(self._engine.docker, *words)
 
     async def run(self, name, labels):
-        options = [f"--volume={mount}" for mount in self._mounts]
+        options = [f"--volume={mount}" for mount in self.mounts]
         options += [f"--label={label}={value}" for label, value in labels.items()]
         command = self._site.application(name, APPLICATION_PORT)
         await self.docker(
@@ -54,7 +54,7 @@ class Docker:
             "image": IMAGE,
             "command": self._site.application(version, APPLICATION_PORT),
             "expose": [APPLICATION_PORT],
-            "volumes": self._mounts,
+            "volumes": self.mounts,
             "labels": labels,
             "restart": "unless-stopped",
             "scale": replicas,

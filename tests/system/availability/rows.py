@@ -1,6 +1,7 @@
 """The rows of the availability table. A row's docstring is its title, and a cell without a Limit must be 0."""
 
 import asyncio
+import os
 import signal
 from collections.abc import Callable
 from typing import NamedTuple
@@ -8,6 +9,7 @@ from typing import NamedTuple
 from tests.system.availability.fleet import MEMBER_PORTS, PROXIES, Fleet
 from tests.system.availability.server import Server
 from tests.system.availability.site import Column
+from tests.system.availability.tutorial import TutorialServer
 from tests.system.availability.visitors import GET_VISITORS, PAGE_S, POST_VISITORS
 
 BUILTIN, HAPROXY, DNS = Column.BUILTIN, Column.HAPROXY, Column.DNS
@@ -52,6 +54,7 @@ def row(group, site):
 
 
 containers, store = row("Containers", Server), row("Store", Fleet)
+script = row("The tutorial's deployment script", TutorialServer)
 network, hosts = row("Network", Fleet), row("Hosts", Fleet)
 
 
@@ -171,14 +174,14 @@ async def switch_to_broken(server):
     await server.engine.docker("stop", "v1")
 
 
-@containers(exits(1), {BUILTIN: "The rollback is refused, because the crashed version is not announced."})
+@containers(exits(1))
 async def rollback_after_crash(server):
     """A rollback after the new version has crashed."""
     await server.start("v0")
     await server.run("v1")
     assert await server.switch("v0", "v1") == 0
     await server.engine.crash("v1")
-    await server.switch("v1", "v0", "--timeout=10s")
+    assert await server.switch("v1", "v0", "--timeout=10s") == 0
 
 
 @containers()
@@ -199,6 +202,58 @@ async def health_page_hangs(server):
     (server.switches / "health-hangs").touch()
     await asyncio.sleep(15)
     await server.engine.docker("stop", await server.busiest_instance())
+
+
+# The tutorial's deployment script
+
+
+@script()
+async def script_deploys(server):
+    """A deployment of two replicas, and its rollback."""
+    await server.start()
+    for version in ("v2", "v1"):
+        assert await server.deploy(version) == 0
+        await server.assert_only(version)
+
+
+@script()
+async def script_with_broken_version(server):
+    """A deployment of a version that fails its check."""
+    await server.start()
+    (server.switches / "v2.broken").touch()
+    assert await server.deploy("v2") == 1
+    await server.assert_only("v1")
+
+
+@script()
+async def script_killed(server):
+    """The switch is killed, then the script is, and the script runs again."""
+    await server.start()
+    starting = server.switches / "v2.broken"
+    starting.touch()
+    for is_script_killed in (False, True):
+        deployment = await server.start_deployment("v2")
+        await deployment.wait_line("waiting: .* is not ready", 60)
+        if is_script_killed:
+            os.killpg(deployment.pid, signal.SIGKILL)  # The switch continues in its container.
+        else:
+            await server.kill_switch()
+            assert await deployment.wait_exit() == 1
+            await server.assert_only("v1")
+    starting.unlink()
+    assert await server.deploy("v2") == 0
+    await server.assert_only("v2")
+
+
+@script(exits(2))
+async def script_rolls_back_a_crash(server):
+    """A rollback while both new replicas keep crashing."""
+    await server.start()
+    assert await server.deploy("v2") == 0
+    (server.switches / "v2.crashes").touch()
+    await asyncio.sleep(1)
+    assert await server.deploy("v1") == 0
+    await server.assert_only("v1")
 
 
 # The store

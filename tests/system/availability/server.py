@@ -29,19 +29,22 @@ class Server(Site):
         self._labels, self._replicas = LABELS | (labels or {}), replicas
         self.engine = (StandIn if os.environ.get("STAND_IN") else Docker)(self)
         await self.engine.start()
-        self._up_directory = self.directory / "up"
-        flags = [f"--dir={self._up_directory}", f"--engine={self.engine.url}"]
+        self.up_directory = self.directory / "up"
+        flags = [f"--dir={self.up_directory}", f"--engine={self.engine.url}"]
         up = await self.programs.start("up", [self.kvctl, "up", *flags, f"--listen=127.0.0.1:{BUILTIN_PORT}"])
         columns = {Column.BUILTIN: proxy_at(BUILTIN_PORT)}
         if isinstance(self.engine, Docker):
             await self._start_traefik()
             columns[Column.TRAEFIK] = proxy_at(TRAEFIK_PORT)
-        for name in containers:
-            await self.run(name)
-        if replicas:
-            await self.compose_up("v0")
+        await self._start_containers(containers)
         await up.wait_line("all parts are ready", 60)
         await self.start_traffic(columns, replicas or len(containers))
+
+    async def _start_containers(self, names):
+        for name in names:
+            await self.run(name)
+        if self._replicas:
+            await self.compose_up("v0")
 
     async def _start_traefik(self):
         flags = ["--global.checknewversion=false", f"--providers.docker.endpoint={self.engine.url}"]
@@ -57,7 +60,7 @@ class Server(Site):
 
     async def switch(self, *words):
         """Runs `kvctl services switch`, and returns its exit status."""
-        environment = {"KVCTL_CONFIG": str(self._up_directory / "kvctl.yaml"), "DOCKER_HOST": self.engine.url}
+        environment = {"KVCTL_CONFIG": str(self.up_directory / "kvctl.yaml"), "DOCKER_HOST": self.engine.url}
         program = await self.programs.start("switch", [self.kvctl, "services", "switch", *words], environment)
         return await program.wait_exit()
 
@@ -65,7 +68,7 @@ class Server(Site):
         """Sends a signal to the announcer, and waits until `kvctl up` has restarted it."""
 
         def announcer():
-            return part_of(query(str(self._up_directory)), "announcer")
+            return part_of(query(str(self.up_directory)), "announcer")
 
         pid = announcer()["pid"]
         os.kill(pid, number)

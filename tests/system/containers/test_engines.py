@@ -66,7 +66,7 @@ def wait_status(server, exit_code, text):
 
 def tutorial_options(script):
     """Returns the name and the options of the first `docker run -d --name` command in a script."""
-    return shlex.split(script.splitlines()[0].removeprefix("docker run -d --name ").removesuffix(" nginx"))
+    return shlex.split(script.splitlines()[0].removeprefix("docker run -d --name ").partition(" nginx")[0])
 
 
 def test_the_labels_of_the_tutorial_serve_a_site_and_replace_its_container(server):

@@ -93,7 +93,8 @@ def deploy(hosts, old, new, *, options="", command="", before_switch="true", fla
         "docker exec": f"{before_switch} && docker exec",
         "switch shop shop-2": f"switch {old} {new} {flags}",
         "--name shop-2": f"--name {new}",
-        "rm -f shop": f"rm -f {old}",
+        "docker stop shop && docker rm shop": f"docker stop {old} && docker rm {old}",
+        "kvstore.check=/": "kvstore.check=/ping",
         " nginx": f" {options} {image(hosts, new)} {command}",
     }
     script = REPLACE
@@ -127,7 +128,7 @@ def test_no_request_fails_during_ten_switches_and_two_broken_versions(shop):
     hosts, second = shop
     versions = [f"v{number:02}" for number in range(11)]
     broken = {
-        "v03": ({"command": "python3 -c 'raise SystemExit(1)'"}, "broken"),
+        "v03": ({"command": "python3 -c 'raise SystemExit(1)'"}, "exited with status 1"),
         "v07": ({"options": "-l kvstore.check=/failing"}, "HTTP status 500"),
     }
     with (
@@ -140,10 +141,7 @@ def test_no_request_fails_during_ten_switches_and_two_broken_versions(shop):
             if old in broken:
                 defect, reason = broken[old]
                 rejected = deploy(hosts, old, "broken", flags="--timeout 10s", **defect)
-                assert (
-                    rejected.returncode == 1
-                    and reason in rejected.stderr.partition(f"{old} was not drained")[2]
-                )
+                assert rejected.returncode == 1 and reason in rejected.stderr.partition("was not drained")[2]
                 hosts.check_output("docker rm -f broken")
             result = deploy(hosts, old, new)
             assert confirming_hosts(result) == ["host1", "host2"] and not warnings(result)

@@ -36,7 +36,8 @@ def hosts(tmp_path_factory):
 
 
 def test_the_readme_shows_the_commands_of_the_tutorial():
-    (readme_commands,) = commands("README.md", "docker")
+    readme_commands, readme_deployment = commands("README.md", "docker")
+    assert readme_deployment == REPLACE == commands("docs/tutorials/deploy.md", "docker")[0]
     assert START in readme_commands and ADD_SITE.splitlines()[0] in readme_commands
 
 
