@@ -245,7 +245,9 @@ async def script_killed(server):
     await server.assert_only("v2")
 
 
-@script(exits(2))
+@script(
+    {BUILTIN: Limit(GET_VISITORS, 2 * POST_VISITORS, "A request that has met two crashes is not repeated.")}
+)
 async def script_rolls_back_a_crash(server):
     """A rollback while both new replicas keep crashing."""
     await server.start()

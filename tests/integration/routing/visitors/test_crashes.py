@@ -70,9 +70,7 @@ async def test_a_fatal_request_is_repeated_at_most_once(replicas, is_pooled, lin
             await until(lambda: local.proxy.held.count or request.done())
             await restart()
             await asyncio.sleep(0.01)
-        # A sole instance that still accepts the proxy's test connection counts as running, and gets no repetition.
-        is_taken_as_running = replicas == 1 and lingering and not is_pooled
-        assert (await request, len(deliveries)) == (502, 1 if is_taken_as_running else 2)
+        assert (await request, len(deliveries)) == (502, 2)
     for application in {*deliveries, *applications.values()}:
         application.server.close()
 
