@@ -35,7 +35,7 @@ Value:  {"version":1,"since":"2026-01-31T12:00:00.000Z"}
 
 While this key exists the instance gets no new requests, whatever its state is. Routers ignore the value. For a
 container, the value also has "aliases", the container's name and address, so that the drain can be undone while the
-container is stopped.
+container is stopped. `kvctl services switch` writes {"version":1,"held_back":true} for a successor that must wait.
 
 One more key per service holds its traffic split: see shares.py.
 """

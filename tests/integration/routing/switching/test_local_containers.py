@@ -1,8 +1,11 @@
 """Names and IDs mean this host's containers, whose engine also tells whether they have exited."""
 
+from dataclasses import replace
+
 import pytest
 from aiohttp import web
 
+from kvstore.shared.system.address_guard import own_guard
 from tests.integration.routing.switching.site import outcome
 
 STORES = ("kvstore",)
@@ -68,6 +71,16 @@ async def test_an_unrelated_engine_does_not_make_a_serving_instance_look_crashed
     await announce(site, "there", "blue", "green")
     assert (await site.switch("blue", "green"))[0] == 0
     assert await drained(site) == ["there:blue"]
+
+
+async def test_kvctl_up_may_give_this_host_another_name(site, containers):
+    await site.proxy()
+    containers.update(blue="running", green="running")
+    guard = replace(own_guard(), run="run", namespace=1)  # The command may run in a container.
+    for name in containers:
+        await site.announce(f"web1:{name}", name=name, host="web1", guard=guard)
+    assert (await site.switch("blue", "green"))[0] == 0
+    assert await drained(site) == ["web1:blue"]
 
 
 async def test_an_exited_container_fails_immediately_whatever_other_hosts_run(site, containers):
