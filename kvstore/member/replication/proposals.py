@@ -51,6 +51,7 @@ TIME_STEP_S: Final = 0.01
 """The resolution of audit log timestamps, in seconds. Reusing a timestamp makes unbatched writes cheaper."""
 
 _NEVER: Final = float("-inf")
+_UNKNOWN_WRITES: Final = "the cluster has writes from this member that it does not know of"
 
 
 class Proposals:
@@ -164,14 +165,18 @@ class Proposals:
         Raises OlderDataDirectory if the batch has a number that this member has not used yet. The member must have lost
         data, and the state machine would treat this member's next batches as duplicates and never complete them."""
         if (incarnation, sequence) >= (self._incarnation, self.outbox.next_sequence):
-            raise OlderDataDirectory("the cluster has writes from this member that it does not know of")
+            raise OlderDataDirectory(_UNKNOWN_WRITES)
         return incarnation == self._incarnation
 
     def applied(self, sequence: int, outcomes: Sequence[Outcome]) -> None:
-        """Delivers the outcomes of an applied batch to its clients."""
+        """Delivers the outcomes of an applied batch to its clients. Raises OlderDataDirectory if the pending batch of
+        that number has another length, which means that the member used the number before it lost data."""
         now = self._applied_at = self._now()
         pending, overtaken = self.outbox.applied(sequence)
         if pending is not None:
+            if len(pending.waiters) != len(outcomes):
+                self._fail(pending, errors.OutcomeUnknown())
+                raise OlderDataDirectory(_UNKNOWN_WRITES)
             for done, outcome in zip(pending.waiters, outcomes, strict=True):
                 try:
                     done(outcome)

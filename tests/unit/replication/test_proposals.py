@@ -13,6 +13,7 @@ from kvstore import errors
 from kvstore.member import commands
 from kvstore.member.commands import NOTHING, Kind, decode_commands, decode_header
 from kvstore.member.replication.proposals import ConfigWaiters, Outbox, Proposals, TimeoutCauses
+from kvstore.member.replication.recovery import OlderDataDirectory
 from kvstore.shared.author import NOBODY, author
 from raft import Entry, EntryKind
 
@@ -164,11 +165,9 @@ def test_batch_records_the_authors_of_its_commands():
     assert (outbox.commands_pending, outbox.bytes_pending) == (0, 0)
 
 
-def test_an_exception_in_one_callback_is_reported_and_does_not_block_others():
-    reported = []
-    answered = []
+def leaderless_proposals(reported):
     leaderless_stub = SimpleNamespace(leader_id=0)
-    proposals = Proposals(
+    return Proposals(
         leaderless_stub,
         leaderless_stub,
         member_id=1,
@@ -180,6 +179,21 @@ def test_an_exception_in_one_callback_is_reported_and_does_not_block_others():
         members_support_authors=lambda: False,
         report=reported.append,
     )
+
+
+def test_an_applied_batch_of_another_length_reveals_an_older_data_directory():
+    proposals, waiter = leaderless_proposals([]), Waiter()
+    proposals.outbox.add(1, b"a", waiter, NOBODY)
+    proposals.send()
+    with pytest.raises(OlderDataDirectory):
+        proposals.applied(1, [(5, b"A"), (5, b"B")])
+    assert [type(outcome) for outcome in waiter.outcomes] == [errors.OutcomeUnknown]
+
+
+def test_an_exception_in_one_callback_is_reported_and_does_not_block_others():
+    reported = []
+    answered = []
+    proposals = leaderless_proposals(reported)
 
     def failing_callback(outcome):
         answered.append(("one", outcome))
