@@ -56,6 +56,9 @@ _BY_FILE = {
     "unit/state/apply/test_deletions.py": {
         "synced_during_a_large_deletion": "a_watcher_is_synced_exactly_when_it_has_the_events_of_a_large_deletion"
     },
+    "unit/state/test_watch_costs.py": {
+        "revision_torn_apart": "a_range_that_grows_while_it_is_read_continues_with_a_pass_over_all_keys"
+    },
     "unit/state/test_watch_hub.py": {
         "pass_overtaken_by_one_revision": "a_compaction_during_a_catch_up_cancels_the_watcher_or_loses_no_event"
     },
