@@ -46,9 +46,8 @@ class ContainerPlans:
         self._plans: dict[tuple[Labels, bool], Plan] = {}  # the latest plans, by the arguments of _plan()
         self._problems: dict[str, str] = {}
         self._warnings: dict[str, list[str]] = {}
-        self.stopped_keys: set[bytes] = (
-            set()
-        )  # of the containers that were stopped on purpose before the last call
+        # The keys of the containers that were stopped on purpose before the last call.
+        self.stopped_keys: set[bytes] = set()
 
     def __call__(self) -> dict[bytes, Plan]:
         stopped_names = self._containers.take_stopped()
