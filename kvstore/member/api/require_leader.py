@@ -15,7 +15,6 @@ from kvstore.member.api.stream_wrapper import (
     StreamWrapper,
     requires_leader,
 )
-from kvstore.member.replication.election_wait import ElectionWait
 from kvstore.member.replication.lag import LagMonitor
 from kvstore.rpc import (
     LEAVES_LAGGING_MEMBER,
@@ -28,19 +27,6 @@ from kvstore.rpc import (
 )
 
 ELECTION_TIMEOUTS_MAX = 3
-
-
-class StreamAwaitingLeader(PendingStream):
-    """A stream that was opened without a leader. Its messages share one memory limit with all waiting requests."""
-
-    def __init__(self, election_wait: ElectionWait, call: StreamCall, opener: StreamOpener) -> None:
-        self._election_wait = election_wait
-        super().__init__(partial(election_wait.wait, 0), call, opener)
-
-    def _limit_buffer(self, added_bytes: int) -> None:
-        if not self._election_wait.reserve(added_bytes):
-            self._buffered.clear()
-            self.fail(errors.NoLeader())
 
 
 class RequireLeaderInterceptor:
@@ -82,7 +68,8 @@ class RequireLeaderInterceptor:
             if driver.leader_id or not needs_leader:
                 stream = StreamWrapper(call, opener(call))
             else:
-                stream = StreamAwaitingLeader(driver.election_wait, call, opener)
+                wait = partial(driver.election_wait.wait, 0)
+                stream = PendingStream(wait, call, opener, driver.waiting_memory, errors.NoLeader())
             if needs_leader:
                 self._open_streams[stream] = None
             if leaves:

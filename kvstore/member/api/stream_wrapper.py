@@ -10,14 +10,13 @@ from typing import TypeVar
 from kvstore import errors
 from kvstore.errors import status_of
 from kvstore.member.replication.reads import ReadDone
+from kvstore.member.replication.waiting_memory import WaitingMemory
 from kvstore.member.state.auth.store import Identity
 from kvstore.rpc import StreamCall, StreamHandler, StreamOpener, UnaryCall
 
-EARLY_BYTES_MAX = 8 << 20
-"""The memory for the messages of one PendingStream. A client that reconnects may send thousands of watches or
-renewals without waiting for a response."""
 MESSAGE_OVERHEAD_BYTES = 64
-"""The bytes that Python needs for a buffered message in addition to its size."""
+"""The bytes that Python needs for a buffered message in addition to its size. A larger charge would fail a
+reconnecting client that sends thousands of watches or renewals without waiting for a response."""
 S = TypeVar("S")
 NEEDS_NO_LEADER = frozenset(
     (
@@ -137,23 +136,32 @@ class GuardedStream(StreamWrapper):
 
 class PendingStream(StreamWrapper):
     """Buffers the messages of a stream until wait() reports that this member has caught up. A stream waits for
-    the log entry that granted its token, for an election, or for a starting member to have the cluster's data."""
+    the log entry that granted its token, for an election, or for a starting member to have the cluster's data.
+    It fails with `overflow_error` if `memory` has no room for a message."""
 
-    def __init__(self, wait: Callable[[ReadDone], None], call: StreamCall, opener: StreamOpener) -> None:
+    def __init__(
+        self,
+        wait: Callable[[ReadDone], None],
+        call: StreamCall,
+        opener: StreamOpener,
+        memory: WaitingMemory,
+        overflow_error: errors.StoreError,
+    ) -> None:
         super().__init__(call)
         self._opener = opener
+        self._memory = memory
+        self._overflow_error = overflow_error
         self._buffered: list[bytes] = []
-        self._buffered_bytes = 0
         wait(self._caught_up)
 
     def _caught_up(self, problem: errors.StoreError | None) -> None:
+        buffered = self._take_buffered()
         if self._ended:
             return
         if problem is not None:
             self.fail(problem)
             return
         handler = self._handler = self._opener(self._call)
-        buffered, self._buffered = self._buffered, []
         for data in buffered:
             handler.message(data)
             if self._call.cancelled:  # the message has ended the call
@@ -164,13 +172,17 @@ class PendingStream(StreamWrapper):
     def message(self, data: bytes) -> None:
         if self._handler is not None or self._ended:
             super().message(data)
-        else:
+        elif self._memory.reserve(len(data) + MESSAGE_OVERHEAD_BYTES):
             self._buffered.append(data)
-            self._limit_buffer(len(data))
+        else:
+            self.fail(self._overflow_error)
 
-    def _limit_buffer(self, added_bytes: int) -> None:
-        """Fails the stream if there is no room for the message that was just buffered."""
-        self._buffered_bytes += added_bytes + MESSAGE_OVERHEAD_BYTES
-        if self._buffered_bytes > EARLY_BYTES_MAX:
-            self._buffered.clear()
-            self.fail(errors.TooManyRequests())
+    def cancelled(self) -> None:
+        self._take_buffered()
+        super().cancelled()
+
+    def _take_buffered(self) -> list[bytes]:
+        """Removes and returns the buffered messages, and releases their memory."""
+        buffered, self._buffered = self._buffered, []
+        self._memory.release(sum(map(len, buffered)) + len(buffered) * MESSAGE_OVERHEAD_BYTES)
+        return buffered

@@ -34,6 +34,7 @@ from kvstore.member.replication.log_trimming import (
 from kvstore.member.replication.proposals import ConfigWaiters, Done, Proposals
 from kvstore.member.replication.reads import ReadDone, ReadRounds
 from kvstore.member.replication.recovery import OlderDataDirectory
+from kvstore.member.replication.waiting_memory import WaitingMemory
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.wal.writer import WalWriter
 from kvstore.pb.internal_pb2 import ConfigContext, MemberRecord
@@ -158,13 +159,15 @@ class Driver:
         self.reads = ReadRounds(
             options.request_timeout_s, max(options.election_timeout_s / 2, 0.05), first_read_context
         )
+        # A smaller limit would reject writes that the member can accept as soon as their wait ends.
+        self.waiting_memory = WaitingMemory(options.budget.pending_writes)
         self.election_wait = ElectionWait(
             node,
             is_connected=transport.connected,
             finish=self._finish_in_steps,
             now=now,
             timeout_s=options.election_timeout_s,
-            bytes_max=options.budget.waiting_transactions,
+            memory=self.waiting_memory,
         )
         self._held_notices: list[Message] = []
         """Messages that only announce a new commit index. They are sent after this turn's replies to clients, or

@@ -6,15 +6,12 @@ reconnect during the election. "no leader" would tell them that their new member
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 from kvstore import errors
 from kvstore.member.replication.reads import ReadDone
+from kvstore.member.replication.waiting_memory import WaitingMemory
 from raft import RawNode
 from raft.membership import has_quorum, voters_of
-
-OVERHEAD_BYTES: Final = 1024
-"""The bytes charged for each request in addition to its size, so that the number of empty requests is bounded too."""
 
 
 class ElectionWait:
@@ -32,7 +29,7 @@ class ElectionWait:
         finish: Callable[[list[ReadDone], errors.StoreError | None], None],
         now: Callable[[], float],
         timeout_s: float,
-        bytes_max: int,
+        memory: WaitingMemory,
     ) -> None:
         """`finish` calls the callbacks of the requests whose wait has ended, with an error or None."""
         self._node = node
@@ -40,25 +37,16 @@ class ElectionWait:
         self._finish = finish
         self._now = now
         self._timeout_s = timeout_s
-        self._bytes_max = bytes_max
+        self._memory = memory
         self._deadline = float("-inf")
-        self._reserved_bytes = 0
         self.waiting: list[ReadDone] = []
 
     def wait(self, size: int, done: ReadDone) -> None:
         """Calls done(None) when there is a leader again, or done(NoLeader). `size` is the request's size in bytes."""
-        if self._is_leader_expected() and self.reserve(size):
-            self.waiting.append(done)
+        if self._is_leader_expected() and (admitted := self._memory.admit(size, done)) is not None:
+            self.waiting.append(admitted)
         else:
             done(errors.NoLeader())
-
-    def reserve(self, size: int) -> bool:
-        """Reserves memory for a message of `size` bytes until the wait ends. Returns False if there is no room."""
-        total = self._reserved_bytes + size + OVERHEAD_BYTES
-        if total > self._bytes_max:
-            return False
-        self._reserved_bytes = total
-        return True
 
     def renew(self) -> None:
         """Allows requests to wait during the next election timeout."""
@@ -85,7 +73,6 @@ class ElectionWait:
         return bool(reachable) and has_quorum(node.conf, reachable)
 
     def _release(self, problem: errors.StoreError | None) -> None:
-        self._reserved_bytes = 0
         if self.waiting:
             waiting, self.waiting = self.waiting, []
             self._finish(waiting, problem)

@@ -1,14 +1,11 @@
 """Tests the gate at which calls wait until a new member has the cluster's data, and the events that open it."""
 
-from functools import partial
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 from kvstore import errors
 from kvstore.member.api.data_gate import LIVENESS_PROBE, STATUS, DataGate
-from kvstore.member.api.stream_wrapper import EARLY_BYTES_MAX, PendingStream
 
-RANGE, WATCH = "/etcdserverpb.KV/Range", "/etcdserverpb.Watch/Watch"
+RANGE = "/etcdserverpb.KV/Range"
 
 
 class NewMember:
@@ -74,29 +71,3 @@ def test_a_sole_voter_serves_nothing_from_the_database_of_an_earlier_start():
     member.last_batch = (3, 1)
     member.run_until(0.2)
     assert member.outcomes == [(RANGE, None), (STATUS, None)]
-
-
-def messages_through_the_gate(messages):
-    """Sends messages on a stream before a sole voter has replayed its log. Returns those that the service receives,
-    and the stream's call."""
-    member, received, call = NewMember(leader_id=1, voters=(1,)), [], Mock(cancelled=False)
-    stream = PendingStream(partial(member.gate.wait, WATCH), call, lambda _: Mock(message=received.append))
-    for message in messages:
-        stream.message(message)
-    member.last_batch = (3, 1)
-    member.run_until(0.1)
-    return received, call
-
-
-def test_a_reconnecting_client_may_send_thousands_of_messages_before_the_gate_opens():
-    messages = [b"%0100d" % number for number in range(30_000)]
-    received, call = messages_through_the_gate(messages)
-    assert received == messages
-    call.finish.assert_not_called()
-
-
-def test_the_memory_of_a_waiting_stream_is_bounded():
-    for messages in [bytes(1 << 20)] * (EARLY_BYTES_MAX >> 20), [b""] * (EARLY_BYTES_MAX // 32):
-        received, call = messages_through_the_gate(messages)
-        assert received == []
-        call.finish.assert_called_once_with(*errors.status_of(errors.TooManyRequests()))

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.member.api.require_leader import RequireLeaderInterceptor
-from kvstore.member.replication.election_wait import OVERHEAD_BYTES
+from kvstore.member.replication.waiting_memory import REQUEST_OVERHEAD_BYTES
 from kvstore.rpc import Status, StreamMethod, UnaryMethod
 from raft.messages import Heartbeat, VoteRequest
 from tests.support.fakes import FakeCall
@@ -139,11 +139,11 @@ def test_a_stream_that_waited_keeps_its_order_and_still_requires_a_leader(member
 
 
 def test_waiting_requests_share_a_memory_limit_in_each_election(member):
-    member.driver.election_wait._bytes_max = 7 * OVERHEAD_BYTES
+    member.driver.waiting_memory.free_bytes = 5 * REQUEST_OVERHEAD_BYTES
     for _ in range(2):
         member.leader_crashes()
         calls, (_, stream) = member.request(), member.request()
-        stream.handler.message(b"too much")
+        stream.handler.message(bytes(REQUEST_OVERHEAD_BYTES))
         assert stream.ended == NO_LEADER
         assert outcomes(member.request()) == REJECTED
         member.follow(3)
