@@ -50,6 +50,8 @@ class ClientError(Exception):
     definite: bool = True
     # Whether the request may succeed on another endpoint.
     elsewhere: bool = False
+    # The address at which the request failed, if the endpoint's host name has several.
+    _address: str | tuple[str, int] | None = None
 
     def __init_subclass__(cls, *, text: str = "", **declared: Unpack[Declared]) -> None:
         """Registers the class for `text`, which is etcd's error string without its prefix, or kvstore's with its

@@ -166,7 +166,8 @@ class Renewals:
                 # A load balancer acknowledges the data of a dead member, so only a new connection reaches another one.
                 check = asyncio.create_task(stream.replace_if_silent(timeout_s / 3))
                 if not await stream.wait(timeout_s * 2 / 3):
-                    raise RequestTimeout(f"no response from {endpoint.name} within {timeout_s:.3g} s")
+                    text = f"no response from {endpoint.name} within {timeout_s:.3g} s"
+                    raise stream.blame(RequestTimeout(text))
             return await stream.read(0)
         except BaseException:  # A late response must not be matched to the next request.
             self.close()

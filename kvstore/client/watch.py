@@ -19,7 +19,7 @@ from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosed, ClientError, InvalidAuthToken, Unreachable, WatchCanceled
 from kvstore.client.results import Header, WatchBatch, header
 from kvstore.client.rpc._hints import takes_seconds
-from kvstore.client.rpc.caller import PAUSE_FIRST_S, PAUSE_LONGEST_S, Caller, StartingWatch, summary
+from kvstore.client.rpc.caller import PAUSE_FIRST_S, PAUSE_LONGEST_S, Caller, summary
 from kvstore.client.rpc.methods import RANGE, WATCH
 from kvstore.client.rpc.reconnect import reconnecting
 from kvstore.client.threads.cancellation import spawn, stop
@@ -54,10 +54,10 @@ class Watch(ProcessBound):
 
     Entering the watch's block starts the watch, so it delivers every change that is made inside the block. Errors are
     raised by the first read, never on entry. If the store is unreachable, or does not confirm the watch within 2
-    seconds, the block is entered anyway, and the watch starts in the background as soon as it can. The client's
-    writes and linearizable reads then let the watch start first: once connected, they wait for it for up to 2 seconds
-    or half of their remaining time. Call `created()` to wait without a limit. A watch with a `start_revision` already
-    has its starting point, and connects when it is first read.
+    seconds, the block is entered anyway, and the watch starts in the background as soon as it can. Before the
+    client's next write or linearizable read, the client then reads the store's revision, and the watch delivers every
+    later change. Call `created()` to wait for the confirmation. A watch with a `start_revision` already has its
+    starting point, and connects when it is first read.
 
     The watch reconnects automatically, also in a forked process. While no member can serve it, it keeps retrying, and
     logs a warning after the client's `timeout_s`. `Compacted`, `StoreReplaced` and other permanent errors are raised.
@@ -83,13 +83,12 @@ class Watch(ProcessBound):
         self._metadata: Metadata = ()  # sent with each stream
         self._starting: asyncio.Task[None] | None = None  # runs from the entry until the confirmation
         self._may_enter: asyncio.Event | None = None
-        self._pending: StartingWatch | None = None  # exists from the entry until the confirmation
         self._start_error: Exception | None = None  # for the next read to raise
         self.on_resumed: Callable[[], None] = lambda: None  # called when a member serves the watch again
 
     @property
     def next_revision(self) -> int:
-        """The first revision that has not been delivered. It is 0 until the server has confirmed the watch."""
+        """The first revision that has not been delivered. It is 0 until the watch has a starting point."""
         return self._state.next_revision
 
     @property
@@ -128,8 +127,8 @@ class Watch(ProcessBound):
                 raise ClientClosed("the watch has ended") from None
 
     async def created(self) -> int:
-        """Waits until the server has confirmed the watch, and returns the store's revision at that moment. Without a
-        `start_revision`, the watch delivers every change after that revision."""
+        """Waits until the server has confirmed the watch, and returns the store's revision when the watch started.
+        Without a `start_revision`, the watch delivers every change after that revision."""
         while not self._state.created_revision:
             if self._canceled:
                 raise ClientClosed("the watch was cancelled")
@@ -149,7 +148,7 @@ class Watch(ProcessBound):
         self._canceled = True
         self._batches.clear()
         self._notice_fork()
-        self._release_requests()
+        self._caller.starting_watches.discard(self._state)
         await self._drop_stream()
         if self._starting is not None and not self._starting.done():
             await stop(self._starting)
@@ -159,7 +158,7 @@ class Watch(ProcessBound):
             return self
         self._notice_fork()
         if self._may_enter is None:
-            self._may_enter, self._pending = asyncio.Event(), StartingWatch()
+            self._may_enter = asyncio.Event()
             self._starting = spawn(self._start(), "start of a watch")
         try:
             async with asyncio.timeout(min(_ENTRY_WAIT_S, self._caller.settings.timeout_s)):
@@ -169,8 +168,8 @@ class Watch(ProcessBound):
         except asyncio.CancelledError:
             await self.cancel()  # __aexit__ will not be called.
             raise
-        if self._pending is not None:
-            self._caller.starting_watches.add(self._pending)
+        if not self.next_revision and not self._canceled:
+            self._caller.starting_watches.add(self._state)
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
@@ -183,30 +182,14 @@ class Watch(ProcessBound):
     async def _start(self) -> None:
         """Reads until the server has confirmed the watch, and leaves any error to the first read."""
         try:
-            while not self.next_revision and not self._canceled:
-                try:
-                    await self._pump(lambda: self.next_revision > 0)
-                except Unreachable:
-                    # `wait_for_endpoints` is false, but the store may be up by the next request or the first read.
-                    self._failure = None
-                    self._let_enter()
-                    if self._pending is not None:
-                        await self._pending.pause(None)
-                    if self._pending is None or self._failure is not None:  # A reader has tried since.
-                        return
+            while not self._state.is_created and not self._canceled:
+                await self._pump(lambda: self._state.is_created)
+        except Unreachable:
+            self._failure = None  # `wait_for_endpoints` is false, but the store may be up by the first read.
         except Exception as error:
             self._start_error = error
         finally:
-            self._release_requests()
             self._let_enter()
-
-    def _release_requests(self) -> None:
-        """Lets the client's requests proceed, because the watch has been confirmed or never will be."""
-        pending, self._pending = self._pending, None
-        if pending is not None:
-            self._caller.starting_watches.discard(pending)
-            pending.is_over.set()
-            pending.should_retry.set()  # _start() may be waiting for a request.
 
     def _let_enter(self) -> None:
         if self._may_enter is not None:
@@ -217,7 +200,7 @@ class Watch(ProcessBound):
         caller = self._caller.in_this_process()
         if caller is not self._caller:
             self._caller, self._stream, self._was_interrupted = caller, None, True
-            self._starting = self._may_enter = self._pending = None
+            self._starting = self._may_enter = None
 
     async def _pump(self, is_satisfied: Callable[[], bool]) -> None:
         """Reads one response or replaces the stream, unless another reader has meanwhile made `is_satisfied` true.
@@ -245,14 +228,17 @@ class Watch(ProcessBound):
         if self._stream is None:
             await self._pause()
             self._stream = await self._open()
-        response = await self._stream.read(self._read_timeout_s())
-        if response.created and not response.canceled and self._state.created_revision:
+        stream = self._stream
+        response = await stream.read(self._read_timeout_s())
+        if response.created and not response.canceled and self._state.seen_revision:
             await self._check_store(header(response.header))
+        if self._state.starts_too_late(response):
+            await self._drop_stream()
+            return
         step = self._state.feed(response)
         if step.failure is not None:
-            raise step.failure
-        if self._pending is not None and self.next_revision:
-            self._release_requests()
+            raise stream.blame(step.failure)
+        self._caller.starting_watches.discard(self._state)
         self._unconfirmed_count, self._tried_token = 0, ""
         if self._warn_at == math.inf:
             log.info("a member serves the watch of %r again", to_text(self._state.request.key))
@@ -351,12 +337,7 @@ class Watch(ProcessBound):
             if isinstance(reason, Unreachable):
                 self._let_enter()
             self._warn_if_disconnected(reason)
-            # A request's connection shows only that the store is reachable. Early retries for other reasons, such as a
-            # missing leader, would flood the member.
-            if self._pending is not None and isinstance(reason, Unreachable):
-                await self._pending.pause(backoff.next_s())
-            else:
-                await asyncio.sleep(backoff.next_s())
+            await asyncio.sleep(backoff.next_s())
 
         return await reconnecting(caller, create, pause, is_final=lambda error: not error.elsewhere)
 

@@ -6,8 +6,8 @@ After a stream is lost, create_request() returns the request that resumes the wa
 These invariants hold across reconnections:
 - next_revision is the first revision of which no event has been delivered, or 0 if that is not yet known.
 - A batch contains all events of its revisions, and revisions only increase, so no event is lost or duplicated.
-- next_revision is known from the first `created` response on, so a watch without a start revision misses nothing
-  while its stream is being replaced.
+- next_revision is known from the first `created` response or start_after() on, so a watch without a start revision
+  misses nothing while its stream is being replaced.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Step:
     failure: ClientError | None = None
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class WatchState:
     """The progress of one watch. `request` is the user's request, in which a start_revision of 0 means that the watch
     starts now."""
@@ -42,7 +42,7 @@ class WatchState:
     request: pb.WatchCreateRequest
     next_revision: int = field(init=False)
     created_revision: int = field(init=False, default=0)
-    """The store's revision when the watch was first created; 0 before that."""
+    """The store's revision when the watch started; 0 until the first confirmation."""
     header: Header = field(init=False, default_factory=Header)
     """The header of the first response that confirmed the watch."""
     is_created: bool = field(init=False, default=False)
@@ -51,6 +51,8 @@ class WatchState:
     """A revision that the store is known to have reached. Unlike next_revision, it is never in the future."""
     requested_progress: WatchBatch | None = field(default=None, init=False)
     """The latest progress batch if it responded to a request, and None if it was a periodic notification."""
+    _requested_revision: int = field(init=False, default=0)
+    """The start revision that the current stream has asked for."""
     _incomplete_events: list[Event] = field(init=False, default_factory=list)
     """Events of one revision whose other fragments are still to come."""
 
@@ -64,20 +66,29 @@ class WatchState:
         self.is_created = False
         request = pb.WatchCreateRequest()
         request.CopyFrom(self.request)
-        request.start_revision = self.next_revision
+        request.start_revision = self._requested_revision = self.next_revision
         request.fragment = True
         return pb.WatchRequest(create_request=request)
+
+    def start_after(self, revision: int) -> None:
+        """Makes the watch deliver every change after `revision`, unless it already has a starting point."""
+        if not self.next_revision:
+            self.next_revision, self.seen_revision = revision + 1, revision
+
+    def starts_too_late(self, response: pb.WatchResponse) -> bool:
+        """Returns whether `response` confirms a stream that was opened before start_after(), and would skip changes."""
+        is_confirmation = response.created and not response.canceled
+        return is_confirmation and self._requested_revision < self.next_revision <= response.header.revision
 
     def feed(self, response: pb.WatchResponse) -> Step:
         if response.canceled:
             return Step(failure=advise(_cancellation(response), "Watch", self.request))
         if response.created:
             self.is_created = True
+            self.start_after(response.header.revision)
             if not self.created_revision:
-                self.created_revision = self.seen_revision = response.header.revision
+                self.created_revision = self.seen_revision = self.seen_revision or response.header.revision
                 self.header = header(response.header)
-            if not self.next_revision:
-                self.next_revision = response.header.revision + 1
             return Step()
         head = header(response.header)
         if response.events or self._incomplete_events:

@@ -30,7 +30,7 @@ _PROBE: Final = Question(RANGE, RangeRequest(key=b"health", count_only=True), wr
 
 async def _probe(client: Client, endpoint: Endpoint) -> ClientError | None:
     try:
-        await client.caller._attempt(endpoint, _PROBE, PROBE_TIMEOUT_S)
+        await client.caller.attempt(endpoint, _PROBE, PROBE_TIMEOUT_S)
     except ClientError as error:
         return error
     return None

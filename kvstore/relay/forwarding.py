@@ -234,7 +234,7 @@ class AnnounceStream(ForwardedStream):
 
     async def _leave(self, stream: Stream[Any, Any]) -> None:
         error = ConnectionLost(f"kvstore: the member at {stream.endpoint.name} does not respond")
-        self._client.caller.note(stream.endpoint, error)
+        self._client.caller.note(stream.endpoint, stream.blame(error))
         self._stream = None
         self._task.cancel()
         self._call.finish(error.code, error.message)

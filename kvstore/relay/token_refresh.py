@@ -40,7 +40,7 @@ class TokenRefresh:
         for token in tokens:
             question = Question(RANGE, _READ, write=False, leader=False, metadata=(("token", token),))
             try:
-                await caller._attempt(endpoint, question, caller.settings.timeout_s)
+                await caller.attempt(endpoint, question, caller.settings.timeout_s)
             except ClientError as error:  # Even a denied read restarts the TTL.
                 if error.elsewhere:
                     return

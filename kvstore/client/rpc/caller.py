@@ -23,6 +23,7 @@ from kvstore.client.errors import (
     ClientClosed,
     ClientError,
     OutcomeUnknown,
+    PermissionDenied,
     RequestTooLarge,
     Unreachable,
     from_ending,
@@ -41,6 +42,7 @@ from kvstore.client.transport.channel import Channel
 from kvstore.client.transport.heads import LEADER_METADATA, Metadata
 from kvstore.client.transport.replies import Delivery
 from kvstore.client.transport.stream import Stream
+from kvstore.client.watch_state import WatchState
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Status
 from kvstore.shared.backoff import Backoff
@@ -55,8 +57,6 @@ ATTEMPT_SHORTEST_S = 0.5  # the minimum timeout of one attempt, if the RPC has t
 REACH_PAUSE_S = 0.05  # the pause between two rounds of reach()
 NEXT_ENDPOINT_S = 0.25  # the delay before a connection attempt to the next endpoint starts
 FOLLOW_S = 1.0  # the interval at which a client reads the file that its endpoints came from
-WATCH_HOLD_S = 2.0
-"""The most seconds for which a starting watch holds up requests. On a working connection, it needs one round trip."""
 _KEY_PATHS = frozenset(method.path for method in (RANGE, PUT, DELETE_RANGE, TXN, LEASE_REVOKE))
 """The RPCs that read or change keys."""
 
@@ -73,54 +73,6 @@ class Question(Generic[Response]):
     write: bool
     leader: bool
     metadata: Metadata = ()
-
-
-class StartingWatch:
-    """Keeps a client's requests from overtaking a watch that has been entered, but not confirmed.
-
-    A watch begins at the revision of its confirmation. After an outage, it would miss a write that reaches the store
-    first, or a change just after such a read. A request that reads or changes keys therefore waits for the confirmation
-    once it has a connection. Logins and lease renewals never wait. Neither do serializable reads, which must stay fast
-    during an outage in which no watch can be confirmed.
-
-    The store may serve requests and still not confirm a watch, so the wait is limited. A request keeps half of its
-    time, and all requests together wait at most WATCH_HOLD_S for a watch. Only a further outage restarts that period.
-    """
-
-    def __init__(self) -> None:
-        self.is_over = asyncio.Event()  # set when the watch is confirmed, rejected or canceled
-        self.should_retry = asyncio.Event()  # set when the watch should skip its backoff
-        self._hold_until: float | None = None  # on the event loop's clock
-
-    async def pause(self, seconds: float | None) -> None:
-        """Sleeps between two attempts of the watch, but only until a request waits for it."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self.should_retry.wait()
-        self.should_retry.clear()
-
-    def restart_hold(self) -> None:
-        """Called when a request has failed as well, which shows that the fault is not the watch's."""
-        self._hold_until = None
-
-    def hold(self, now: float) -> float:
-        """Returns the time until which a request should wait, and makes the watch retry if that time is still ahead."""
-        until = self._hold_until = self._hold_until or now + WATCH_HOLD_S
-        if until > now:
-            self.should_retry.set()
-        return until
-
-
-async def _wait_for_watches(watches: set[StartingWatch], deadline: float) -> None:
-    """Waits for the watches on behalf of a request that must finish by `deadline`, a time on the event loop's clock."""
-    now = asyncio.get_running_loop().time()
-    halfway = (now + deadline) / 2
-    holds = [(watch, min(halfway, watch.hold(now))) for watch in watches]
-    for watch, until in holds:
-        if until > now:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(until):
-                    await watch.is_over.wait()
 
 
 class Caller:
@@ -141,8 +93,8 @@ class Caller:
         self._channels: dict[Endpoint, Channel] = {}
         self.streams: set[Stream[Any, Any]] = set()
         """The open watch streams, which close() cancels."""
-        self.starting_watches: set[StartingWatch] = set()
-        """The watches whose block has been entered without a confirmation. Requests must not overtake them."""
+        self.starting_watches: set[WatchState] = set()
+        """The watches whose block has been entered, but which have no starting point yet."""
         self._tls: TlsContext | None = None
         self._successor: Callable[[], Caller] | None = None
         self._source = source_of(settings.endpoints)
@@ -181,7 +133,6 @@ class Caller:
         for channel in self._channels.values():
             channel.abandon()
         self._channels.clear()
-        self.starting_watches.clear()
         self._login = self._new_login()
 
     def disown(self, successor: Callable[[], Caller] | None = None) -> None:
@@ -214,8 +165,6 @@ class Caller:
 
     async def close(self) -> None:
         self.closed = True
-        for watch in self.starting_watches:
-            watch.should_retry.set()  # The watch then ends, and releases the requests that wait for it.
         for stream in list(self.streams):
             await stream.close()
         self.streams.clear()
@@ -264,7 +213,7 @@ class Caller:
     ) -> Response:
         """Makes one attempt on one endpoint, which need not be one of the client's endpoints."""
         timeout_s = self.settings.timeout_s if timeout_s is None else timeout_s
-        return await self._attempt(endpoint, Question(method, request, write=write, leader=False), timeout_s)
+        return await self.attempt(endpoint, Question(method, request, write=write, leader=False), timeout_s)
 
     async def _call(self, question: Question[Response], timeout_s: float | None) -> Response:
         clock = asyncio.get_running_loop().time
@@ -285,12 +234,9 @@ class Caller:
                 share = 0.5 if waiting and not question.write else 1.0
                 attempt_s = min(left_s, max(left_s * share, ATTEMPT_SHORTEST_S))
                 try:
-                    response = await self._attempt(endpoint, question, attempt_s)
+                    response = await self.attempt(endpoint, question, attempt_s)
                 except ClientError as error:
                     self.note(endpoint, error)
-                    if error.elsewhere or isinstance(error, OutcomeUnknown):
-                        for watch in self.starting_watches:
-                            watch.restart_hold()
                     if not repeatable(error, write=question.write):
                         raise
                     # A retry that ran out of time before it was sent has a less informative error than the previous
@@ -327,11 +273,12 @@ class Caller:
 
     def note(self, endpoint: Endpoint, error: ClientError) -> None:
         """Updates the endpoint choice after a failed attempt. If the endpoint caused the error, later requests try it
-        last. If the endpoint merely rejected the request, it counts as working."""
+        last, and likewise the address that the error names. If the endpoint merely rejected the request, it counts as
+        working."""
         if error.elsewhere or isinstance(error, OutcomeUnknown):
             self.choice.failed(endpoint, asyncio.get_running_loop().time())
             if endpoint in self._channels:
-                self._channels[endpoint].change_address()
+                self._channels[endpoint].avoid(error._address)
         elif not isinstance(error, ClientClosed):
             self.choice.answered(endpoint)
             if (
@@ -340,7 +287,14 @@ class Caller:
             ):
                 self._channels[endpoint].use_current_certificates()
 
-    async def _attempt(self, endpoint: Endpoint, question: Question[Response], timeout_s: float) -> Response:
+    def move_on(self) -> None:
+        """Makes the next RPC prefer another endpoint or address, although the present one works."""
+        endpoint = self.choice.pinned
+        self.choice.failed(endpoint, asyncio.get_running_loop().time())
+        if (channel := self._channels.get(endpoint)) is not None:
+            channel.avoid(channel.address)
+
+    async def attempt(self, endpoint: Endpoint, question: Question[Response], timeout_s: float) -> Response:
         """Makes one RPC to one endpoint, wrapped in the interceptors."""
         outgoing = OutgoingCall(question.method.path, endpoint.name)
         with contextlib.ExitStack() as stack:
@@ -349,19 +303,39 @@ class Caller:
             if outgoing.metadata:
                 added = tuple((name.lower(), value) for name, value in outgoing.metadata.items())
                 question = replace(question, metadata=question.metadata + added)
-            return await self._with_token(endpoint, question, timeout_s)
+            clock = asyncio.get_running_loop().time
+            deadline = clock() + timeout_s
+            await self.connect(endpoint, timeout_s)
+            if self.starting_watches and question.leader and question.method.path in _KEY_PATHS:
+                await self._start_watches(endpoint, question.metadata, (clock() + deadline) / 2)
+            return await self._with_token(endpoint, question, deadline)
         raise AssertionError("an interceptor may not suppress the error of a call")
 
+    async def _start_watches(self, endpoint: Endpoint, metadata: Metadata, deadline: float) -> None:
+        """Reads the store's revision, and makes it the starting point of the watches that have none.
+
+        A watch otherwise starts at its confirmation, so it would miss a write that reaches the store first, or a change
+        just after such a read. Logins and lease renewals need no such order. Serializable reads do without it, because
+        they must also work while the store has no leader."""
+        watches = list(self.starting_watches)
+        for watch in watches:
+            request = pb.RangeRequest(key=watch.request.key or b"\0", count_only=True)
+            question = Question(RANGE, request, write=False, leader=True, metadata=metadata)
+            try:
+                response = await self._with_token(endpoint, question, deadline)
+            except PermissionDenied:
+                continue  # The store will reject this watch too.
+            for starting in watches:
+                starting.start_after(response.header.revision)
+            break
+        self.starting_watches.difference_update(watches)
+
     async def _with_token(
-        self, endpoint: Endpoint, question: Question[Response], timeout_s: float
+        self, endpoint: Endpoint, question: Question[Response], deadline: float
     ) -> Response:
         """Sends the request. If the token is rejected, gets a new token and sends the request again, which is safe
         because the server did not process the first attempt."""
         clock = asyncio.get_running_loop().time
-        deadline = clock() + timeout_s
-        await self.connect(endpoint, timeout_s)
-        if self.starting_watches and question.leader and question.method.path in _KEY_PATHS:
-            await _wait_for_watches(self.starting_watches, deadline)
         token = self.token
         try:
             return await self._send(endpoint, question, deadline)
@@ -381,10 +355,12 @@ class Caller:
         leader = LEADER_METADATA if question.leader and self.settings.require_leader else ()
         metadata = (*leader, *self._client_metadata(), *question.metadata)
         channel, clock = self._channel(endpoint), asyncio.get_running_loop().time
+        address = channel.address
         ending, payload = await channel.unary(method.path, metadata, message, deadline)
         if ending.delivery is not Delivery.SENT and clock() < deadline:
             # The server did not process the request, so send it once more, reconnecting if necessary.
             await channel.connect(deadline - clock())
+            address = channel.address
             ending, payload = await channel.unary(method.path, metadata, message, deadline)
         if ending.status is Status.OK:
             try:
@@ -395,7 +371,10 @@ class Caller:
         if self.closed:
             is_unknown = write and ending.delivery is Delivery.SENT
             raise (OutcomeUnknown if is_unknown else ClientClosed)("the client was closed")
-        raise advise(from_ending(ending, write=write), method.path, question.request)
+        failure = advise(from_ending(ending, write=write), method.path, question.request)
+        if ending.delivery is not Delivery.UNSENT:
+            failure._address = address
+        raise failure
 
     def open_stream(
         self,

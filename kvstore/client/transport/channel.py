@@ -1,8 +1,5 @@
 """The channel to one endpoint: its connection, which is opened on first use and then reused, and its RPCs.
 
-    idle ── connect() ──► dialing ── the server's settings ──► connected ── lost, GOAWAY ──► idle
-                             └── failed ──► backoff: connect() fails immediately, with the last attempt's error
-
 The backoff is 50 ms at first and doubles up to 1 s. A connection that the server is about to close (GOAWAY) is kept for
 its calls in progress, and new calls use a new connection. A request is written only to a connection whose server has
 sent its settings. If there is no such connection, the request was certainly not sent.
@@ -20,7 +17,7 @@ from kvstore.client.errors import ClientClosed, Unreachable
 from kvstore.client.rpc.calls import Call, CallListener
 from kvstore.client.rpc.settings import Settings
 from kvstore.client.tls import TlsContext
-from kvstore.client.transport.connection import Address, Connection
+from kvstore.client.transport.connection import Address, Connection, State
 from kvstore.client.transport.dial import DialFailed, Make, dial
 from kvstore.client.transport.heads import Heads, Metadata
 from kvstore.client.transport.replies import Delivery, Ending
@@ -31,6 +28,8 @@ BACKOFF_FIRST_S = 0.05
 BACKOFF_LONGEST_S = 1.0
 SLOW_DIAL_FACTOR = 4
 """The multiple of the dial timeout for which a handshake may continue alongside newer attempts."""
+FAILED_ADDRESSES_MAX = 8
+"""The number of failed addresses that a channel remembers. A name's addresses may keep changing for months."""
 CLOSED = "the client was closed"
 _LOST = DialFailed("the connection was lost")
 
@@ -61,6 +60,7 @@ class Channel:
     """Manages the connection to one endpoint, including dialing and backoff, and starts RPCs on it."""
 
     def __init__(self, endpoint: Endpoint, tls: TlsContext | None, settings: Settings) -> None:
+        self._loop = asyncio.get_running_loop()
         self._endpoint = endpoint
         self._tls = tls
         self._context: ssl.SSLContext | None = None  # of the current connection
@@ -71,11 +71,34 @@ class Channel:
         self._dialing: asyncio.Task[None] | None = None
         self._slow_dial: asyncio.Task[None] | None = None  # a handshake that continues after its timeout
         self._failure: DialFailed | None = None
-        self._failed_address: Address | None = None  # the next dial tries it last
+        self._failed_addresses: list[Address] = []  # a dial tries them last, in this order
         self._backoff = Backoff(BACKOFF_FIRST_S, BACKOFF_LONGEST_S)
         self._backoff_until = 0.0
         self._closed = False
         self._heads = Heads(endpoint, secure=tls is not None)
+
+    def __repr__(self) -> str:
+        return f"<Channel to {self._endpoint.name}: {self.state}>"
+
+    @property
+    def state(self) -> State:
+        """The state of the current connection, or of the attempt to get one."""
+        if self._connection is not None:
+            return self._connection.state
+        if self._closed:
+            return State.CLOSED
+        if self._dialing is not None:
+            return State.DIALING
+        return State.BACKOFF if self._is_backing_off else State.IDLE
+
+    @property
+    def _is_backing_off(self) -> bool:
+        return self._failure is not None and self._loop.time() < self._backoff_until
+
+    @property
+    def address(self) -> Address | None:
+        """The current connection's address, if the endpoint's host name has several."""
+        return None if self._connection is None else self._connection.address
 
     @property
     def is_connected(self) -> bool:
@@ -88,11 +111,10 @@ class Channel:
             return
         if self._closed:
             raise ClientClosed("the client is closed")
-        loop = asyncio.get_running_loop()
         if self._dialing is None:
-            if self._failure is not None and not again and loop.time() < self._backoff_until:
-                raise self._unreachable(self._failure)
-            self._dialing = loop.create_task(self._dial(), name=f"dial {self._endpoint.name}")
+            if self._is_backing_off and not again:
+                raise self._unreachable(self._failure or _LOST)
+            self._dialing = asyncio.create_task(self._dial(), name=f"dial {self._endpoint.name}")
         dialing, limit_s = self._dialing, min(timeout_s, self._settings.dial_timeout_s)
         await asyncio.wait((dialing,), timeout=max(limit_s, 0.0))
         if self._closed:
@@ -115,20 +137,22 @@ class Channel:
         if connection is not self._connection:  # It is draining, so new calls use another connection anyway.
             connection.give_up(f"{self._endpoint.name} is unresponsive: no response within {timeout_s:.3g} s")
         elif self._dialing is None:
-            self._failed_address = connection.address
+            self._try_last(connection.address)
             self._dialing = asyncio.create_task(self._dial(), name=f"dial {self._endpoint.name}")
 
     async def _dial(self) -> None:
         """Makes one attempt. After the dial timeout, one handshake may continue, because the server may have a queue of
         them. Newer attempts still start, because a load balancer may lead them to a better server."""
-        limit_s, is_accepted = self._settings.dial_timeout_s, False
+        limit_s = self._settings.dial_timeout_s
+        accepted: Connection | None = None
 
         def start_handshake() -> Connection:
-            nonlocal is_accepted
-            is_accepted = True
-            return self._new_connection()
+            nonlocal accepted
+            accepted = self._new_connection()
+            return accepted
 
-        attempts = [asyncio.create_task(self._attempt(start_handshake), name=f"dial {self._endpoint.name}")]
+        new_attempt = asyncio.create_task(self._attempt(start_handshake), name=f"dial {self._endpoint.name}")
+        attempts = [new_attempt]
         if self._slow_dial is not None and not self._slow_dial.done():
             attempts.insert(0, self._slow_dial)
         self._slow_dial = None
@@ -139,7 +163,9 @@ class Channel:
                 attempt.result()
             if not done:
                 self._failed(self._timeout_failure(limit_s))
-            if self._failure is not None and attempts and (is_accepted or len(attempts) > 1):
+            if self._failure is not None and accepted and (not done or new_attempt in done):
+                self._try_last(accepted.address)  # The host of a hung member still accepts connections.
+            if self._failure is not None and attempts and (accepted or len(attempts) > 1):
                 self._slow_dial = attempts.pop(0)
         finally:
             for attempt in attempts:
@@ -154,7 +180,7 @@ class Channel:
         try:
             async with asyncio.timeout(SLOW_DIAL_FACTOR * limit_s):
                 context = None if self._tls is None else self._tls.current()
-                connection = await dial(self._endpoint, context, make, last=self._failed_address)
+                connection = await dial(self._endpoint, context, make, last=self._failed_addresses)
         except TimeoutError:
             self._failed(self._timeout_failure(limit_s))
         except DialFailed as error:
@@ -186,15 +212,20 @@ class Channel:
 
     def _failed(self, failure: DialFailed) -> None:
         self._failure = failure
-        self._backoff_until = asyncio.get_running_loop().time() + self._backoff.next_s()
+        self._backoff_until = self._loop.time() + self._backoff.next_s()
 
-    def change_address(self) -> None:
-        """Called after a failure that may be specific to the connected member. If the endpoint's host name has several
-        addresses, later calls use a different address. Calls in progress continue on their connection."""
-        connection = self._connection
-        if connection is not None and connection.has_alternatives:
-            self._failed_address = connection.address
-            connection.retire()
+    def avoid(self, address: Address | None) -> None:
+        """Makes later calls use another of the host name's addresses, because a call has failed at `address`. Calls in
+        progress continue on their connection. A connection to another address stays, because the channel may have moved
+        while the call was waiting."""
+        self._try_last(address)
+        if self._connection is not None and address is not None and address == self._connection.address:
+            self._connection.retire()
+
+    def _try_last(self, address: Address | None) -> None:
+        if address is not None:
+            others = [other for other in self._failed_addresses if other != address]
+            self._failed_addresses = [*others, address][-FAILED_ADDRESSES_MAX:]
 
     def use_current_certificates(self) -> None:
         """Makes later calls use a new connection if the TLS files have changed. A connection keeps the identity with

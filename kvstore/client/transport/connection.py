@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import os
 import socket
 import ssl
@@ -27,6 +28,20 @@ _PING = b"kvclient"  # the payload of a PING frame, which must have 8 bytes
 CLOSE_TIMEOUT_S = 0.25
 Address = str | tuple[str, int]
 HUNG_UP = "the server closed the connection"
+
+
+class State(enum.StrEnum):
+    """The states in the table of client/DESIGN.md. Only a channel can be idle or in backoff."""
+
+    IDLE = enum.auto()
+    DIALING = enum.auto()
+    BACKOFF = enum.auto()
+    CONNECTED = enum.auto()
+    CHECKING = enum.auto()
+    DRAINING = enum.auto()
+    LOST = enum.auto()
+    PARKED = enum.auto()
+    CLOSED = enum.auto()
 
 
 class Connection(asyncio.Protocol):
@@ -68,9 +83,24 @@ class Connection(asyncio.Protocol):
         """The reason why the connection was closed: a message, or the exception from the socket or TLS."""
         self.socket: socket.socket | None = None
         self.address: Address | None = None
-        """The server's address, in the format of the socket module."""
-        self.has_alternatives = False
-        """Whether the endpoint's host name also resolves to other addresses."""
+        """The server's address in the format of the socket module, if the endpoint's host name has several."""
+
+    def __repr__(self) -> str:
+        return f"<Connection: {self.state}>"
+
+    @property
+    def state(self) -> State:
+        if self.is_gone:
+            return State.CLOSED
+        if self.is_parked:
+            return State.PARKED
+        if self.failure:
+            return State.LOST
+        if self._http2.is_draining:
+            return State.DRAINING
+        if not self._http2.is_ready:
+            return State.DIALING
+        return State.CHECKING if self.liveness.is_silent else State.CONNECTED
 
     @property
     def takes_calls(self) -> bool:

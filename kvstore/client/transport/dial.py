@@ -15,6 +15,7 @@ from kvstore.client.tls import Tls, alert
 from kvstore.client.transport.connection import HUNG_UP, Address, Connection, words
 from kvstore.client.transport.liveness import keep_alive
 from kvstore.shared.system.retransmission import retransmit_evenly
+from kvstore.transport.wire.frames import PREFACE
 
 PROBE_TIMEOUT_S = 1.0
 NEXT_ADDRESS_S = 0.25
@@ -39,19 +40,19 @@ Make = Callable[[], Connection]
 
 
 async def dial(
-    endpoint: Endpoint, context: ssl.SSLContext | None, make: Make, *, last: Address | None = None
+    endpoint: Endpoint, context: ssl.SSLContext | None, make: Make, *, last: Sequence[Address] = ()
 ) -> Connection:
-    """Returns a connection whose server has sent its settings. `context` enables TLS. `last` is an address of the
-    endpoint to try after all others. Raises DialFailed. The caller enforces a timeout by canceling, which releases all
-    resources."""
+    """Returns a connection whose server has sent its settings. `context` enables TLS. `last` lists addresses to
+    try after all others, in that order. Raises DialFailed. The caller enforces a timeout by canceling, which releases
+    all resources."""
     addresses = await _addresses(endpoint)
-    addresses.sort(key=lambda family_and_address: family_and_address[1] == last)
+    ranks = {address: rank for rank, address in enumerate(last)}
+    addresses.sort(key=lambda family_and_address: ranks.get(family_and_address[1], -1))
     sock = await first_of(addresses)
     name = (endpoint.domain or _host(endpoint)).removesuffix(".") if context is not None else None
     connection = make()
     connection.socket = sock
-    connection.has_alternatives = len(addresses) > 1
-    if connection.has_alternatives:
+    if len(addresses) > 1:
         connection.address = sock.getpeername()[:2]
     try:
         try:
@@ -72,6 +73,8 @@ async def dial(
     except OSError as error:
         if context is None:
             raise DialFailed(words(error)) from None
+        if not await _speaks_plaintext(endpoint):  # A load balancer also closes it if no member is up.
+            raise DialFailed(f"{HUNG_UP} in the TLS handshake") from None
         text = "the server closed the connection in the handshake: does it speak TLS? If not, use http://"
         raise DialFailed(text, by_tls=True) from None
     except BaseException:
@@ -219,6 +222,19 @@ async def _start_transport(
     else:
         transport, _ = await loop.create_connection(protocol, sock=sock, ssl=context, server_hostname=name)
     return transport
+
+
+async def _speaks_plaintext(endpoint: Endpoint) -> bool:
+    """Returns whether a server that closed a TLS connection responds to HTTP/2 on a second connection, without TLS."""
+    loop = asyncio.get_running_loop()
+    try:
+        async with asyncio.timeout(PROBE_TIMEOUT_S):
+            with await first_of(await _addresses(endpoint)) as sock:
+                await loop.sock_sendall(sock, PREFACE)
+                first_bytes = await loop.sock_recv(sock, len(_TLS_ALERT))
+    except (OSError, DialFailed, TimeoutError):
+        return False
+    return first_bytes not in (b"", _TLS_ALERT)
 
 
 async def _speaks_tls(endpoint: Endpoint) -> bool:

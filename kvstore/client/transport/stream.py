@@ -55,7 +55,12 @@ class Stream(Generic[Request, Response]):
     @property
     def has_alternatives(self) -> bool:
         """Whether the endpoint's host name also resolves to other addresses than the one that this stream uses."""
-        return self._connection.has_alternatives
+        return self._connection.address is not None
+
+    def blame(self, error: ClientError) -> ClientError:
+        """Records in `error` that it happened at this stream's address, for Caller.note(), and returns it."""
+        error._address = self._connection.address
+        return error
 
     def reserve(self, limit_s: float) -> None:
         """Makes the connection stay open for `limit_s` after the client has given it up."""
@@ -85,13 +90,13 @@ class Stream(Generic[Request, Response]):
         """Returns the next response. Raises ConnectionLost or another ClientError if the stream has ended."""
         response = await self.next(timeout_s)
         if response is None:
-            raise ConnectionLost("the server ended the stream")
+            raise self._error()
         return response
 
     async def next(self, timeout_s: float | None) -> Response | None:
         """Returns the next message, or None if the server ended the call with OK."""
         if not await self._readable(timeout_s):
-            raise RequestTimeout(f"no response from {self.endpoint.name} within {timeout_s} s")
+            raise self.blame(RequestTimeout(f"no response from {self.endpoint.name} within {timeout_s} s"))
         if self._messages and not self._cancelled:
             message = self._messages.popleft()
             self._connection.taken(self._call, message)
@@ -172,11 +177,11 @@ class Stream(Generic[Request, Response]):
             raise self._error()
 
     def _error(self) -> ClientError:
+        if self._ending is not None and self._ending.status is Status.OK:
+            return self.blame(ConnectionLost("the server ended the stream"))
         if self._cancelled or self._ending is None:
-            return ConnectionLost("the stream was cancelled")
-        if self._ending.status is Status.OK:
-            return ConnectionLost("the server ended the stream")
-        return advise(from_ending(self._ending, write=False), self._path, self._request)
+            return self.blame(ConnectionLost("the stream was cancelled"))
+        return self.blame(advise(from_ending(self._ending, write=False), self._path, self._request))
 
     # Callbacks from the connection
 

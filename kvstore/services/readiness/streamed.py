@@ -171,7 +171,7 @@ class StreamRegistration:
         try:
             if not await stream.wait(timeout_s):
                 stream.give_up_if_silent()
-                raise RequestTimeout(f"{stream.endpoint.name} does not respond in time")
+                raise stream.blame(RequestTimeout(f"{stream.endpoint.name} does not respond in time"))
         finally:
             failover_task.cancel()
         return await stream.read(0)

@@ -19,6 +19,7 @@ from kvstore.shared import srv_records
 from kvstore.transport.tls.acceptor import TlsAcceptor
 from kvstore.transport.tls.reloader import CertificateReloader
 from kvstore.transport.wire.server import serve
+from tests.support.tcp_server import tcp_server
 from tools.launcher.certificates import Authority
 
 
@@ -134,6 +135,26 @@ async def test_tls_errors_are_described(one_way, mutual, authority, alice, tmp_p
     async with serving(None) as port:
         assert "does it speak TLS?" in await failure_reason(f"https://127.0.0.1:{port}", ca_only)
     assert "refused" in await failure_reason(f"https://127.0.0.1:{port}", ca_only)
+
+
+@pytest.mark.parametrize(
+    ("second_response", "is_mismatch"),
+    [(b"", False), (b"\x15\x03\x03\x00\x02\x02\x32", False), (b"HTTP/1.1 400 Bad Request\r\n\r\n", True)],
+    ids=["load balancer without members", "member with TLS that has just started", "plaintext"],
+)
+async def test_only_a_plaintext_response_makes_a_closed_handshake_a_mismatch(second_response, is_mismatch):
+    async def respond_unless_tls(reader, writer):
+        if (await reader.read(1 << 16)).startswith(b"PRI"):
+            writer.write(second_response)
+
+    async with (
+        tcp_server(respond_unless_tls) as address,
+        Client(f"https://{address}", wait_for_endpoints=False) as client,
+    ):
+        with pytest.raises(Unreachable) as raised:
+            await client.get("k")
+    assert raised.value.by_tls == is_mismatch
+    assert ("use http://" in str(raised.value)) == is_mismatch
 
 
 @pytest.mark.parametrize(

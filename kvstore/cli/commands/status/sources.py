@@ -21,7 +21,7 @@ from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import CONNECTION, Settings, split_endpoints
 from kvstore.cli.run import explain
 from kvstore.client import contexts
-from kvstore.client.errors import ConnectionLost, PermissionDenied
+from kvstore.client.errors import PermissionDenied
 from kvstore.client.rpc.methods import STATUS
 from kvstore.pb.etcdserverpb_pb2 import StatusRequest, StatusResponse
 from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
@@ -180,7 +180,7 @@ async def _find_current_member(client: aio.Client, facts: Facts, timeout_s: floa
                     return
                 if not is_behind:
                     usable_endpoint = caller.choice.pinned
-                caller.note(caller.choice.pinned, ConnectionLost("the member may lack recent changes"))
+                caller.move_on()  # This member may lack recent changes.
     if usable_endpoint is not None:
         caller.choice.answered(usable_endpoint)
     elif is_behind:

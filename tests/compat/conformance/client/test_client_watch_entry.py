@@ -1,11 +1,13 @@
 """Entering a watch's block neither raises nor hangs if the store cannot confirm the watch, and the block's requests
-do not overtake the watch."""
+first give the watch a starting point."""
 
 import asyncio
+import contextlib
+import random
 
 import pytest
 
-from kvstore.client import Client, ClientError, Unreachable, WatchCanceled
+from kvstore.client import Client, Unreachable, WatchCanceled
 from kvstore.client.rpc.methods import AUTHENTICATE, PUT, RANGE, WATCH
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.unit.client.server import answering, serving
@@ -75,45 +77,69 @@ async def test_a_canceled_entry_leaves_no_stream_or_task():
 
 
 class Store:
-    """A fake store that records the paths of its requests, and confirms watches only if `confirms` is true."""
+    """A fake store in which each put is one revision. It confirms a watch only when confirm() is called."""
 
     def __init__(self):
-        self.is_up, self.confirms, self.has_leader, self.paths = False, True, True, []
+        self.revision, self.paths = 5, []
+        self.start_revisions, self.unconfirmed, self.confirmed = [], [], []
+        self.rejections = {}  # the status and text with which a read of a key fails
 
     async def script(self, peer):
-        if self.is_up:
-            await answering(self.answer)(peer)
+        await peer.greet()
+        while True:
+            self.answer(peer, *await peer.request())
 
     def answer(self, peer, stream, fields, data):
-        path, header = fields[":path"], pb.ResponseHeader(revision=5)
+        path = fields[":path"]
         self.paths.append(path)
-        if not self.has_leader and "hasleader" in fields:
-            peer.refuse(stream, 14, "no leader")
-        elif path != WATCH.path:
-            peer.answer(stream, pb.LeaseKeepAliveResponse(header=header, TTL=9).SerializeToString())
-        elif self.confirms:
+        if path == WATCH.path:
+            start_revision = pb.WatchRequest.FromString(data[5:]).create_request.start_revision
+            self.start_revisions.append(start_revision)
+            self.unconfirmed.append((peer, stream, start_revision))
+            return
+        if path == RANGE.path and (key := pb.RangeRequest.FromString(data[5:]).key) in self.rejections:
+            peer.refuse(stream, *self.rejections[key])
+            return
+        if path == PUT.path:
+            self.change()
+        response = pb.LeaseKeepAliveResponse(header=pb.ResponseHeader(revision=self.revision), TTL=9)
+        peer.answer(stream, response.SerializeToString())
+
+    def change(self):
+        self.revision += 1
+        for peer, stream in self.confirmed:
+            self._send_event(peer, stream, self.revision)
+
+    def confirm(self):
+        while self.unconfirmed:
+            peer, stream, start_revision = self.unconfirmed.pop()
+            header = pb.ResponseHeader(revision=self.revision)
             peer.head(stream)
             peer.message(stream, pb.WatchResponse(header=header, created=True).SerializeToString())
+            for revision in range(start_revision or self.revision + 1, self.revision + 1):
+                self._send_event(peer, stream, revision)
+            self.confirmed.append((peer, stream))
+
+    def _send_event(self, peer, stream, revision):
+        response = pb.WatchResponse(header=pb.ResponseHeader(revision=self.revision))
+        response.events.add().kv.mod_revision = revision
+        peer.message(stream, response.SerializeToString())
+
+    async def confirm_until(self, awaitable):
+        task = asyncio.ensure_future(awaitable)
+        await until(lambda: self.confirm() or task.done())
+        return task.result()
 
 
 @pytest.fixture
 async def store(monkeypatch):
-    """Yields a Store that is down. A watch retries only for a request, and holds up requests for a long time."""
-    monkeypatch.setattr("kvstore.client.watch.PAUSE_FIRST_S", 600)
-    monkeypatch.setattr("kvstore.client.watch.PAUSE_LONGEST_S", 600)
-    monkeypatch.setattr("kvstore.client.rpc.caller.WATCH_HOLD_S", 600)
+    monkeypatch.setattr("kvstore.client.watch._ENTRY_WAIT_S", 0.01)
     store = Store()
     async with serving(store.script) as server:
         store.endpoint = server.endpoint
         yield store
 
 
-async def recover(store, client):
-    store.is_up = True
-    await client.caller.reach(20)
-
-
-@pytest.mark.parametrize("wait_for_endpoints", [True, False])
 @pytest.mark.parametrize(
     "request_of",
     [
@@ -125,58 +151,98 @@ async def recover(store, client):
     ],
     ids=["put", "get", "delete", "txn", "lease_revoke"],
 )
-async def test_a_request_does_not_overtake_a_watch_after_an_outage(store, request_of, wait_for_endpoints):
-    client = Client(store.endpoint, timeout_s=40, wait_for_endpoints=wait_for_endpoints)
-    async with client, client.watch("k") as watch:
-        await recover(store, client)
+async def test_an_unconfirmed_watch_starts_before_the_first_request(store, request_of):
+    async with Client(store.endpoint, timeout_s=60) as client, client.watch("k") as watch:
+        await until(lambda: store.unconfirmed)
         await request_of(client)
-        assert store.paths[0] == WATCH.path and watch.is_connected
-        assert not client.caller.starting_watches
+        await request_of(client)
+        assert store.paths[:2] == [WATCH.path, RANGE.path] and len(store.paths) == 4
+        store.change()
+        assert await store.confirm_until(watch.created()) == 5
+        assert (await watch.next(10)).revision == 6
+        assert store.start_revisions == [0, 6]
 
 
-async def test_an_unconfirmed_watch_holds_up_no_login_or_renewal_and_nothing_after_its_end(store):
-    store.confirms = False
-    async with asyncio.timeout(20), Client(store.endpoint, timeout_s=600) as client:
-        async with client.watch("k"):
-            await recover(store, client)
-            put = asyncio.create_task(client.put("k", "v"))
-            await until(lambda: WATCH.path in store.paths)
-            await client.authenticate("user", "password")
-            await client.lease_keep_alive_once(1)
-            assert AUTHENTICATE.path in store.paths and PUT.path not in store.paths
-        await put
+@pytest.mark.parametrize("wait_for_endpoints", [True, False])
+async def test_a_watch_that_was_entered_during_an_outage_gets_the_blocks_write(wait_for_endpoints):
+    store, is_up = Store(), False
+
+    async def script(peer):
+        if is_up:
+            await store.script(peer)
+
+    async with (
+        serving(script) as server,
+        Client(server.endpoint, wait_for_endpoints=wait_for_endpoints) as client,
+        client.watch("k") as watch,
+    ):
+        is_up = True
+        await client.caller.reach(20)
+        await client.put("k", "v")
+        assert (await store.confirm_until(watch.next())).revision == 6
 
 
-async def test_a_request_keeps_half_of_its_time(store):
-    store.confirms = False
-    async with Client(store.endpoint, timeout_s=600) as client, client.watch("k"):
-        await recover(store, client)
-        await client.caller.write(PUT, pb.PutRequest(key=b"k"), timeout_s=1.5)
+async def test_a_confirmed_watch_costs_no_request(store):
+    async with Client(store.endpoint) as client, client.watch("k") as watch:
+        await store.confirm_until(watch.created())
+        await client.put("k", "v")
         assert store.paths == [WATCH.path, PUT.path]
 
 
-async def test_a_watch_holds_up_requests_once_for_each_outage(store, monkeypatch):
-    store.confirms = False
-    async with (
-        asyncio.timeout(20),
-        Client(store.endpoint, timeout_s=600) as client,
-        client.watch("k") as watch,
-    ):
-        await recover(store, client)
-        monkeypatch.setattr("kvstore.client.rpc.caller.WATCH_HOLD_S", 0)
+async def test_other_requests_and_canceled_watches_cost_no_request(store):
+    async with Client(store.endpoint, timeout_s=60) as client:
+        async with client.watch("k"):
+            await client.authenticate("user", "password")
+            await client.lease_keep_alive_once(1)
+            await client.get("k", serializable=True)
         await client.put("k", "v")
-        await client.get("k", serializable=True)
-        monkeypatch.setattr("kvstore.client.rpc.caller.WATCH_HOLD_S", 600)
-        await client.put("k", "v")
+        assert AUTHENTICATE.path in store.paths and store.paths.count(RANGE.path) == 1
 
-        store.has_leader = False
-        with pytest.raises(ClientError):
-            await client.caller.read(RANGE, pb.RangeRequest(key=b"k"), timeout_s=0.05)
-        await client.get("k", serializable=True)
-        store.has_leader, store.paths = True, []
+
+async def test_a_forbidden_watch_affects_neither_requests_nor_other_watches(store):
+    keys = [f"forbidden/{number}".encode() for number in range(5)]
+    store.rejections = dict.fromkeys(keys, (7, "etcdserver: permission denied"))
+    async with Client(store.endpoint, timeout_s=60) as client, contextlib.AsyncExitStack() as stack:
+        watches = [await stack.enter_async_context(client.watch(key)) for key in (*keys, "k")]
+        await client.put("k", "v")
+        assert watches[-1].next_revision == 6 and not client.caller.starting_watches
+
+
+async def test_a_write_is_not_sent_while_the_revision_cannot_be_read(store):
+    store.rejections = {b"k": (14, "etcdserver: no leader")}
+    async with Client(store.endpoint, timeout_s=60) as client, client.watch("k") as watch:
         put = asyncio.create_task(client.put("k", "v"))
-        await asyncio.sleep(0)
-        await client.authenticate("user", "password")
+        await until(lambda: store.paths.count(RANGE.path) > 1)
         assert PUT.path not in store.paths
-        await watch.cancel()
+        store.rejections.clear()
         await put
+        assert watch.next_revision == 6
+
+
+@pytest.mark.parametrize("seed", range(25))
+async def test_a_watch_delivers_each_change_from_the_first_request_on(store, seed):
+    """Confirmations, other clients' writes and lost connections happen in any order around the block's writes."""
+    choices = random.Random(seed)
+
+    async def disturb():
+        for _ in range(choices.randrange(4)):
+            action = choices.choice(["confirm", "change", "end streams"])
+            if action == "confirm":
+                store.confirm()
+            elif action == "change":
+                store.change()
+            else:
+                while store.confirmed:
+                    peer, stream = store.confirmed.pop()
+                    peer.end(stream)
+            await asyncio.sleep(choices.choice([0, 0.002]))
+
+    async with Client(store.endpoint, timeout_s=60) as client, client.watch("k") as watch:
+        await disturb()
+        *writes, _ = await asyncio.gather(client.put("k", "v"), client.put("k", "v"), disturb())
+        await disturb()
+        delivered = []
+        while delivered[-1:] != [store.revision]:
+            delivered.append((await store.confirm_until(watch.next())).revision)
+        assert delivered == list(range(await watch.created() + 1, store.revision + 1))
+        assert delivered[0] <= min(write.header.revision for write in writes)
