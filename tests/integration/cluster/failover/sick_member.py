@@ -53,6 +53,12 @@ listen store
     timeout server 1h
 """
 """A load balancer with the default TCP check, which does not notice a member that is frozen or cut from its peers."""
+HAPROXY_READINESS_CHECK = """\
+    option httpchk GET /readyz
+    default-server port 2378 inter 1s fall 2 on-marked-down shutdown-sessions
+"""
+"""The settings that docs/reference/guarantees.md requires for a member that is cut from its peers. Such a member still
+responds, so a client keeps its connection, and cannot know that a new one would reach another member."""
 
 
 class Site:
@@ -81,7 +87,7 @@ class Site:
         command = [*host.enter, *KVSTORE, *flags]
         return Member(host.name, plain_endpoint, command, self.folder / f"{host.name}.log")
 
-    async def open_route(self, route, programs):
+    async def open_route(self, route, fault, programs):
         """Sets `endpoints`, and starts the program that the route needs."""
         urls = [f"https://{ip}:2379" for ip in ADDRESSES]
         if route == "list":
@@ -95,7 +101,7 @@ class Site:
         elif route == "balancer":
             config = self.folder / "haproxy.cfg"
             servers = "".join(f"    server {ip} {ip}:2379 check\n" for ip in ADDRESSES)
-            config.write_text(HAPROXY_CONFIG + servers)
+            config.write_text(HAPROXY_CONFIG + (HAPROXY_READINESS_CHECK if fault == "cut" else "") + servers)
             await programs.start("haproxy", [require_program("haproxy"), "-db", "-f", str(config)])
             self.endpoints = ["https://127.0.0.1:2379"]
         else:
@@ -269,7 +275,7 @@ async def run_cell(route, fault, folder):
         for member in site.cluster.members:
             stack.callback(member.close)
         await site.cluster.start(programs)
-        await site.open_route(route, programs)
+        await site.open_route(route, fault, programs)
         async with site.client() as client:
             sick = await site.member_of(client)
         site.make_follower(sick)
