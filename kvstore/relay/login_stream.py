@@ -112,6 +112,7 @@ class Substream:
         self.is_confirmed = False
         # None follows the last response.
         self.responses: asyncio.Queue[WatchResponse | None] = asyncio.Queue()
+        self.blame = stream.blame
         self._stream = stream
 
     def put(self, request: WatchRequest) -> None:
