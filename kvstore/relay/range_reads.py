@@ -4,8 +4,8 @@ A range that is often read with `serializable` is cached, and a watch keeps the 
 reads even while no member can be reached. While the cache is being loaded, further reads wait for it, so that thousands
 of clients that start together cost the cluster only a few reads. Linearizable reads always go to the cluster.
 
-A cache's watch outlives its token, so a token gets new values only after a check that began after they had arrived.
-Values that the token has already been allowed to read are served immediately, and the check runs in the background.
+A cache's watch can outlive its token and its permission, so new values are served only after a check that began after
+they had arrived. Values that the token has been allowed to read are served immediately, with a check in the background.
 """
 
 from __future__ import annotations
@@ -193,9 +193,9 @@ class RangeReads:
         call.reply(cache.answer(request))
 
     async def _check_token(self, source: WatchSource, cache: RangeCache) -> None:
-        """Checks the source's token. If the cluster rejects it, the source is no longer shared."""
+        """Checks that the token may still read the range. If it may not, the source is no longer shared."""
         try:
-            await self._pool.check_token(source.token)
+            await self._pool.check_access(source)
         finally:
             cache.check_at = asyncio.get_running_loop().time() + TOKEN_TRUST_S
 

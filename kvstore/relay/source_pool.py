@@ -10,10 +10,16 @@ import asyncio
 from typing import Final
 
 from kvstore import log
-from kvstore.client.errors import AuthStoreOld, ClientError, InvalidAuthToken
-from kvstore.client.rpc.methods import WATCH
+from kvstore.client.errors import AuthStoreOld, ClientError, InvalidAuthToken, PermissionDenied
+from kvstore.client.rpc.methods import TXN, WATCH
 from kvstore.member.state.watch.range_map import RangeMap
-from kvstore.pb.etcdserverpb_pb2 import WatchProgressRequest, WatchRequest
+from kvstore.pb.etcdserverpb_pb2 import (
+    RangeRequest,
+    RequestOp,
+    TxnRequest,
+    WatchProgressRequest,
+    WatchRequest,
+)
 from kvstore.relay.failover import LATE_S, can_reopen_streams
 from kvstore.relay.login_stream import LoginStream
 from kvstore.relay.namespace import Namespace
@@ -38,7 +44,7 @@ class SourcePool:
         self._sources: dict[str, dict[WatchSource, None]] = {}  # by token
         self._sources_by_range: dict[str, RangeMap[WatchSource]] = {}  # the same sources, by token
         self.logins: dict[str, LoginStream] = {}  # each by its token and by its alias
-        self._token_checks: dict[str, asyncio.Task[None]] = {}
+        self._access_checks: dict[WatchSource, asyncio.Task[None]] = {}
         self.disconnected_at: dict[WatchSource, float] = {}  # when each live source lost its member
         self._is_cluster_unreachable = False  # whether a source has been disconnected for NO_LEADER_AFTER_S
 
@@ -81,32 +87,36 @@ class SourcePool:
         source.header = live.header  # for responses that precede the confirmation
         return source
 
-    async def check_token(self, token: str) -> None:
-        """Stops sharing a token's sources if the token is no longer valid. A source outlives its token, but a new
-        stream must not get events with it. Concurrent calls share a request."""
-        if token in self._token_checks:  # A request in flight may predate a change of the password.
-            await asyncio.shield(self._token_checks[token])
-        if not token or token not in self._sources:
+    async def check_access(self, source: WatchSource) -> None:
+        """Stops sharing a source if its token may no longer read its range. A source outlives its token, and in etcd
+        also its permission, but must then serve no new read or watch. Concurrent calls share a request."""
+        if source in self._access_checks:  # A request in flight may predate a revocation.
+            await asyncio.shield(self._access_checks[source])
+        if not source.token or not source.is_shared:
             return
-        if token not in self._token_checks:
-            key = self._namespace.prefix + next(iter(self._sources[token])).key
-            self._token_checks[token] = asyncio.get_running_loop().create_task(self._check_token(token, key))
-        await asyncio.shield(self._token_checks[token])
+        if source not in self._access_checks:
+            self._access_checks[source] = asyncio.get_running_loop().create_task(self._check_access(source))
+        await asyncio.shield(self._access_checks[source])
 
-    async def _check_token(self, token: str, key: bytes) -> None:
+    async def _check_access(self, source: WatchSource) -> None:
+        token, (key, range_end) = source.token, self._namespace.range(source.key, source.range_end)
+        # A member checks the permissions of the branch that does not run, so it need not visit the range's keys.
+        read = RequestOp(request_range=RangeRequest(key=key, range_end=range_end, serializable=True))
         client = self._upstream.acquire(token)
         late_timer = asyncio.get_running_loop().call_later(LATE_S, self._upstream.failover.suspect)
         try:
             async with asyncio.timeout(TOKEN_CHECK_TIMEOUT_S):
-                await client.get(key, serializable=True, count_only=True)
+                await client.caller.read(TXN, TxnRequest(failure=[read]), leader=False)
             self._upstream.tokens.used(token)
         except (InvalidAuthToken, AuthStoreOld):
             self.stop_sharing(token)
+        except PermissionDenied:
+            source.is_shared = False
         except (ClientError, TimeoutError):
             pass  # Other errors say nothing about the token.
         finally:
             late_timer.cancel()
-            del self._token_checks[token]
+            del self._access_checks[source]
             await self._upstream.release(token)
 
     def stop_sharing(self, token: str) -> None:

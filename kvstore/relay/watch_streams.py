@@ -110,7 +110,6 @@ class RelayedStream:
 
     async def _serve(self) -> None:
         try:
-            await self.relay.pool.check_token(self.token)
             while True:
                 if not self._requests:
                     self._has_requests.clear()

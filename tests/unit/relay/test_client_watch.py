@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvstore.client import Event, KeyValue, WatchBatch
-from kvstore.client.errors import Compacted, InvalidAuthToken, StoreReplaced, WatchCanceled
+from kvstore.client.errors import Compacted, InvalidAuthToken, PermissionDenied, StoreReplaced, WatchCanceled
 from kvstore.client.watch_state import WatchState
 from kvstore.member.api.services.watch import WATCHES_PER_STREAM_MAX
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse
@@ -36,6 +36,7 @@ class Store(Client):
         super().__init__("")
         self.revision, self.events_read, self.progress_requests = 100, 0, 0
         self.watches, self.rejection = [], None
+        self.caller.read = AsyncMock()  # the check of a token and its permission
         self.relay = WatchRelay(SourcePool(Upstream(lambda token: self), Namespace(b"")), 1 << 20)
 
     def watch(self, key, start_revision, **options):
@@ -155,8 +156,28 @@ async def test_a_client_that_reconnects_with_an_expired_token_is_told_to_log_in(
 @pytest.mark.parametrize("rejection", [None, EXPIRED])
 async def test_a_new_stream_shares_a_source_only_while_its_token_is_valid(store, rejection):
     await store.connect()
-    store.rejection, store.get = rejection, AsyncMock(side_effect=rejection)
+    store.rejection, store.caller.read = rejection, AsyncMock(side_effect=rejection)
     assert last_response(await store.connect()).canceled == bool(rejection)
+
+
+async def test_a_revocation_ends_no_open_watch_and_spares_a_narrower_one(store):
+    bystander = await store.connect()
+    store.caller.read.side_effect = [PermissionDenied("etcdserver: permission denied")]
+    narrow = await store.connect(key=b"a/1", range_end=b"")
+    store.revision += 1
+    await settle()
+    assert (revisions(bystander), revisions(narrow), len(store.watches)) == ([101], [101], 2)
+
+
+@pytest.mark.parametrize(("is_connected", "check_count"), [(True, 2), (False, 1)])
+async def test_each_shared_watch_is_checked_except_in_an_outage(store, is_connected, check_count):
+    await store.connect()
+    store.watches[0].is_connected = is_connected
+    stream = await store.connect()
+    request = WatchCreateRequest(key=b"a/1", start_revision=101)
+    stream.message(WatchRequest(create_request=request).SerializeToString())
+    await settle()
+    assert (len(stream.call.sent), store.caller.read.call_count) == (2, check_count)
 
 
 async def test_a_short_lag_does_not_wait_for_the_history_of_another_client(store):
@@ -264,7 +285,7 @@ async def cached(store, monkeypatch):
     forwarder.unary.return_value.handler = lambda call, data: call.forwarded()
     reads = range_reads.RangeReads(forwarder, store.relay.pool)
 
-    def get(*arguments, **options):
+    def check(*arguments, **options):
         checks.append(asyncio.get_running_loop().create_future())
         return checks[-1]
 
@@ -274,7 +295,7 @@ async def cached(store, monkeypatch):
         await settle()
         return call
 
-    store.get = get
+    store.caller.read = check
     return read, checks
 
 
