@@ -55,10 +55,12 @@ def loop() -> asyncio.AbstractEventLoop:
     """Returns this process's background loop, starting it if necessary. Raises ClientClosed during process exit."""
     global _loop, _thread
     forks.notice()
+    _end_pause()  # The caller may be a signal handler that has interrupted a fork.
     if _has_ended:
         raise ClientClosed("the client is closed because the process is exiting")
     if _loop is not None:
         return _loop
+    forks.warn_in_uwsgi_master()
     for name in _NEEDED_LATER:
         with contextlib.suppress(ImportError):  # A Python without ctypes can still connect without TLS.
             importlib.import_module(name)
@@ -105,38 +107,48 @@ _fork = threading.local()
 
 
 def _pause_for_fork() -> None:
-    """Waits until the loop has finished its current callback, and keeps it there until _resume_after_fork()."""
+    """Waits until the loop has finished its current callback, and keeps it there until _end_pause().
+
+    A signal handler can run anywhere in a fork's hooks. If it forks or uses the client, it ends the pause. The hooks
+    use plain locks, because a handler that interrupts Event.set() would keep the event's own lock from the loop."""
+
+    def pause(is_paused: threading.Lock, may_continue: threading.Lock) -> None:
+        is_paused.release()
+        may_continue.acquire(timeout=FORK_PAUSE_MAX_S)
+
     forks.notice()
-    if _loop is None or _thread is None or not _thread.is_alive() or _thread is threading.current_thread():
-        return
-    is_paused, is_forked = threading.Event(), threading.Event()
-    _fork.is_over = is_forked
-
-    def pause() -> None:
-        is_paused.set()
-        is_forked.wait(FORK_PAUSE_MAX_S)
-
-    _loop.call_soon_threadsafe(pause)
-    is_paused.wait(FORK_PAUSE_MAX_S)
+    _end_pause()
+    while _loop and _thread and _thread.is_alive() and _thread is not threading.current_thread():
+        is_paused, may_continue = _held_lock(), _held_lock()
+        _fork.may_continue = may_continue
+        _loop.call_soon_threadsafe(pause, is_paused, may_continue)
+        is_paused.acquire(timeout=FORK_PAUSE_MAX_S)
+        if vars(_fork).get("may_continue"):  # Otherwise a handler has ended this pause.
+            return
 
 
-def _resume_after_fork() -> None:
-    if (is_forked := vars(_fork).pop("is_over", None)) is not None:
-        is_forked.set()
+def _end_pause() -> None:
+    # The lock is forgotten last, so that a handler that interrupts this function can still release it.
+    if may_continue := vars(_fork).get("may_continue"):
+        with contextlib.suppress(RuntimeError):
+            may_continue.release()
+        _fork.may_continue = None
 
 
 forks.in_child(_forget)
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_pause_for_fork, after_in_parent=_resume_after_fork)
+    os.register_at_fork(before=_pause_for_fork, after_in_parent=_end_pause)
+
+
+def _held_lock() -> threading.Lock:
+    lock = threading.Lock()
+    lock.acquire()
+    return lock
 
 
 def _signal() -> threading.Lock | greenlets.Signal:
     """Returns an object whose acquire() blocks until the background loop calls release()."""
-    if greenlets.are_threads():
-        return greenlets.Signal()
-    lock = threading.Lock()
-    lock.acquire()
-    return lock
+    return greenlets.Signal() if greenlets.are_threads() else _held_lock()
 
 
 class _Call(Generic[T]):
