@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import starmap
@@ -46,8 +47,8 @@ class Entry(KeyValue):
 @dataclass(slots=True)
 class RangeResult:
     """The result of `get()`. `revision` is the store's current revision, even if an older one was read. `count` is the
-    number of keys in the range, regardless of the limit and filters. The result is true even if no key was found, so
-    test `kvs`. To read one value, use `value()` instead of `get()`."""
+    number of keys in the range, regardless of the limit and filters. Test `kvs`: a result without keys is true, with
+    a warning. To read one value, use `value()` instead of `get()`."""
 
     revision: int
     kvs: list[KeyValue]
@@ -59,6 +60,11 @@ class RangeResult:
         value = MissingField(
             "use client.value(key) to read one value, or result.kvs[0].value (kvs is empty if the key does not exist)"
         )
+
+    def __bool__(self) -> bool:
+        if not self.kvs:
+            _warn_of_truth("get() is true even though it has no keys: test result.kvs (or result.count)")
+        return True
 
 
 @dataclass(slots=True)
@@ -80,6 +86,11 @@ class DeleteResult:
     prev_kvs: list[KeyValue]
     header: Header = field(default_factory=Header)
 
+    def __bool__(self) -> bool:
+        if not self.deleted:
+            _warn_of_truth("delete() is true even though no key was deleted: test result.deleted")
+        return True
+
 
 @dataclass(slots=True)
 class TxnResult:
@@ -89,6 +100,16 @@ class TxnResult:
     succeeded: bool
     responses: list[OpResult]
     header: Header = field(default_factory=Header)
+
+    def __bool__(self) -> bool:
+        if not self.succeeded:
+            _warn_of_truth("txn() is true even though the transaction failed: test result.succeeded")
+        return True
+
+
+def _warn_of_truth(text: str) -> None:
+    # Python hides a DeprecationWarning outside __main__. The third frame is the one that tests the result.
+    warnings.warn(f"the result of {text}", RuntimeWarning, stacklevel=3)
 
 
 OpResult = RangeResult | PutResult | DeleteResult | TxnResult
