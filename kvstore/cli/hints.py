@@ -12,6 +12,7 @@ import click
 
 from kvstore.cli.options.settings import CONNECTION, Settings
 from kvstore.cli.process import is_terminal
+from kvstore.client.endpoints import without_passwords
 
 OTHER_NAMES = {
     "set": "did you mean put?",
@@ -96,5 +97,5 @@ def same_cluster(settings: Settings) -> str:
                 words.append(f"{source}={shlex.quote(str(values[name]))}")
         elif name in ("endpoints", "context", "discovery_srv"):
             # The variable may have been set for one command only.
-            words.insert(0, f"{source}={shlex.quote(os.environ[source])}")
+            words.insert(0, f"{source}={shlex.quote(without_passwords(os.environ[source]))}")
     return " ".join(words)

@@ -7,6 +7,7 @@ have failed, the one whose backoff expires first is tried first.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -16,15 +17,18 @@ from kvstore.shared.srv_records import DomainEndpoint
 DEFAULT_PORT = 2379
 BACKOFF_FIRST_S = 1.0
 BACKOFF_LONGEST_S = 30.0
+_SCHEME = r"(?:\s*\w+://|(?!\s*\w+://))"  # optional, but never skipped
+_LOGIN = re.compile(rf"^({_SCHEME})[^/:]*:[^/]*@(?!.*@)")
+_PATH_BEFORE_AT = re.compile(rf"^({_SCHEME}[^/]*/).*@")  # may be the rest of a password with a slash
 
 
 @dataclass(frozen=True)
 class Endpoint:
     """A parsed endpoint.
 
-    `name` is the text that the user gave, for messages and lookups, and `target` is host:port. `secure` says whether
-    the scheme requires TLS. It is None without a scheme, in which case the client's settings decide, as in etcdctl.
-    `domain` is the name for which the server's certificate must be valid; "" means the host in `target`."""
+    `name` is the user's text without a password, for messages and lookups, and `target` is host:port. `secure` says
+    whether the scheme requires TLS. It is None without a scheme, in which case the client's settings decide, as in
+    etcdctl. `domain` is the name for which the server's certificate must be valid; "" means the host in `target`."""
 
     name: str
     target: str
@@ -94,11 +98,29 @@ def parse_endpoints(text: str | Sequence[str]) -> list[Endpoint]:
     host:port, http://host:port or https://host:port. The default port is 2379. Raises ValueError."""
     words: list[str] = []
     for item in (text,) if isinstance(text, str) else text:
-        words += (item,) if isinstance(item, DomainEndpoint) else item.split(",")
-    endpoints = [_parse(word) for word in words if word.strip()]
+        words += (item,) if isinstance(item, DomainEndpoint) else without_passwords(item).split(",")
+    try:
+        endpoints = [_parse(word) for word in words if word.strip()]
+    except ValueError:
+        if not any("@" in word for word in words):
+            raise
+        # A comma or slash in a password makes a part of it look like a port.
+        raise ValueError(
+            "invalid endpoint (not shown, because it may contain a password): expected [http[s]://]HOST:PORT"
+        ) from None
     if not endpoints:
         raise ValueError(f"no endpoint in {text!r}")
     return list(dict.fromkeys(endpoints))
+
+
+def without_passwords(text: str) -> str:
+    """Returns comma-separated endpoints without the USER:PASSWORD@ of their URLs, which the client does not use."""
+    return ",".join(
+        word
+        if word.strip().lower().startswith(("unix://", "unixs://"))
+        else _PATH_BEFORE_AT.sub(r"\1***@", _LOGIN.sub(r"\1", word))
+        for word in text.split(",")
+    )
 
 
 def _parse(word: str) -> Endpoint:

@@ -81,7 +81,7 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
 
     @property
     def endpoints(self) -> list[str]:
-        """The endpoints as they were given, in the order in which this client tries them."""
+        """The endpoints in the order in which this client tries them. A URL's USER:PASSWORD@ is ignored and omitted."""
         return [endpoint.name for endpoint in self._callers.endpoints]
 
     @method_made_from(range_request)

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 import click
 
 from kvstore import log
+from kvstore.client.endpoints import without_passwords
 from kvstore.client.transport.tcp_gateway import Gateway, address_text
 from kvstore.shared import srv_records
 from kvstore.shared.durations import parse_duration
@@ -84,7 +85,7 @@ def start(
       kvstore gateway start --endpoints=10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379
       kvctl --endpoints=127.0.0.1:23790 get greeting
     """
-    members = [_address(endpoint) for endpoint in endpoints.split(",") if endpoint.strip()]
+    members = [_address(endpoint) for endpoint in without_passwords(endpoints).split(",") if endpoint.strip()]
     if discovery_srv:
         members = [
             _address(endpoint) for endpoint in discover(discovery_srv, discovery_srv_name, insecure_discovery)

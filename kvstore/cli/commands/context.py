@@ -15,6 +15,7 @@ from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import CommandGroup, Settings, switch, takes
 from kvstore.client import contexts
 from kvstore.client.contexts import PATHS, TLS_FILES, ConfigFile
+from kvstore.client.endpoints import without_passwords
 from kvstore.shared.context_file import FIELDS, is_name, location
 from kvstore.shared.system.durable import write_file
 
@@ -44,6 +45,7 @@ def context_list(settings: Settings) -> None:
     public_contexts = {name: contexts.split_login(fields) for name, fields in file.contexts.items()}
     for fields in public_contexts.values():
         fields.pop("password", None)
+        fields["endpoints"] = without_passwords(fields["endpoints"])
     if settings.write_out == "json":
         click.echo(
             json.dumps({"file": file.path, "current-context": file.current, "contexts": public_contexts})

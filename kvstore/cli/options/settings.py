@@ -21,7 +21,7 @@ from kvstore import client as aio
 from kvstore.cli.failures import BAD_ARGUMENTS, BAD_FEATURE, CommandFailed, bad_arguments
 from kvstore.cli.lazy import output
 from kvstore.client import contexts
-from kvstore.client.endpoints import Endpoint, parse_endpoints
+from kvstore.client.endpoints import Endpoint, parse_endpoints, without_passwords
 from kvstore.client.rpc.sources import context_source, followed
 from kvstore.shared.context_file import FIELDS, location
 
@@ -250,4 +250,4 @@ class Settings:
 
 
 def split_endpoints(text: str) -> tuple[str, ...]:
-    return tuple(word.strip() for word in text.split(",") if word.strip())
+    return tuple(word.strip() for word in without_passwords(text).split(",") if word.strip())
