@@ -459,7 +459,7 @@ class Caller:
         previous = set(self.choice.endpoints)
         if previous == set(endpoints):
             return
-        log.info("the endpoints are now %s", values["endpoints"])
+        log.info("the endpoints are now %s", ",".join(endpoint.name for endpoint in endpoints))
         # Otherwise, all clients of a removed member would move to the same successor.
         (self.settings.entropy or random.Random()).shuffle(endpoints)
         self.choice.replace(endpoints)

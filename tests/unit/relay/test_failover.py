@@ -25,7 +25,7 @@ def client_of(*outcomes):
             raise outcome
 
     caller = SimpleNamespace(
-        choice=choice, order=lambda: choice.order(0), _attempt=attempt, settings=SimpleNamespace(timeout_s=1)
+        choice=choice, order=lambda: choice.order(0), attempt=attempt, settings=SimpleNamespace(timeout_s=1)
     )
     return SimpleNamespace(caller=caller, requests=requests)
 
