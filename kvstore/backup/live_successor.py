@@ -12,8 +12,9 @@ import asyncio
 import contextlib
 import logging
 import tempfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from google.protobuf.wrappers_pb2 import BytesValue
 
@@ -160,14 +161,15 @@ class _Check:
         is_secure = caller.is_secure(caller.choice.pinned) if address.secure is None else address.secure
         if is_secure and tls is None and not caller.is_secure(caller.choice.pinned):
             return f"{what} uses TLS: give --cacert to verify it"
+        open_relay = partial(self._open, member, address.name)
         async with contextlib.AsyncExitStack() as stack:
             try:
-                relay, _ = await stack.enter_async_context(self._open(member, address.name))
+                relay, _ = await stack.enter_async_context(open_relay())
             except ClientError as error:
                 if error.code is not Status.ABORTED:
                     raise
                 return f"{what} does not accept connections"
-            path = await stack.enter_async_context(_local_socket(relay))
+            path = await stack.enter_async_context(_local_socket(relay, open_relay))
             # Clients keep their endpoints, so the successor's certificate must be valid for the member's host name.
             host = "" if member.target.startswith("unix:") else member.target.rpartition(":")[0].strip("[]")
             relayed = Endpoint(address.name, f"unix:{path}", is_secure, member.domain or host)
@@ -198,40 +200,37 @@ class _Check:
 
 
 @contextlib.asynccontextmanager
-async def _local_socket(relay: Relay) -> AsyncIterator[str]:
-    """Yields the path of a private Unix socket whose first connection is tunneled through `relay`."""
-    connections = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]()
+async def _local_socket(
+    first_relay: Relay, open_relay: Callable[[], contextlib.AbstractAsyncContextManager[tuple[Relay, bytes]]]
+) -> AsyncIterator[str]:
+    """Yields the path of a private Unix socket whose connections are tunneled, each through its own relay. The client
+    needs a second connection to diagnose a TLS mismatch."""
 
-    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if writers:
-            writer.close()
-        writers.append(writer)
-        connections.put_nowait((reader, writer))
-
-    async def send(reader: asyncio.StreamReader) -> None:
+    async def send(reader: asyncio.StreamReader, relay: Relay) -> None:
         while data := await reader.read(1 << 16):
             await relay.write(BytesValue(value=data))
 
-    async def receive(writer: asyncio.StreamWriter) -> None:
+    async def receive(writer: asyncio.StreamWriter, relay: Relay) -> None:
         with contextlib.closing(writer):
             while (response := await relay.next(None)) is not None:
                 writer.write(response.value)
 
-    async def run_relay() -> None:
-        reader, writer = await connections.get()
-        with contextlib.suppress(ClientError, OSError):  # the probe sees its connection close
-            await gathered([send(reader), receive(writer)])
+    async def tunnel(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_first: bool) -> None:
+        with contextlib.suppress(ClientError, OSError), contextlib.closing(writer):
+            async with contextlib.nullcontext((first_relay, b"")) if is_first else open_relay() as (relay, _):
+                await gathered([send(reader, relay), receive(writer, relay)])
 
-    writers: list[asyncio.StreamWriter] = []
+    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        tunnels.append(asyncio.create_task(tunnel(reader, writer, is_first=not tunnels)))
+
+    tunnels: list[asyncio.Task[None]] = []
     with tempfile.TemporaryDirectory(prefix="kvctl-") as directory:
         path = f"{directory}/successor"
         server = await asyncio.start_unix_server(accept, path)
-        relay_task = asyncio.create_task(run_relay())
         try:
             yield path
         finally:
             server.close()
-            relay_task.cancel()
-            for writer in writers:
-                writer.close()
-            await asyncio.wait([relay_task])
+            for task in tunnels:
+                task.cancel()
+            await asyncio.gather(*tunnels, return_exceptions=True)
