@@ -101,15 +101,8 @@ class ClientWatch:
         """Serves the watch until it needs another source. Raises the ClientError that ends the watch."""
         token, request = self._login.alias if self._login else self._stream.token, self._request
         self._interrupted = asyncio.get_running_loop().create_future()
-        shared = self._pool.find(token, request.key, request.range_end)
-        self.source = live = shared or self._pool.open(token, request.key, request.range_end)
+        self.source = live = self._pool.open(token, request.key, request.range_end)
         with self._subscribed(live):
-            # No member sees a watch that joins a source. In an outage, only a stream's first watch awaits a check.
-            is_new = not self.confirmed.done() and not self._login
-            if shared and is_new and (live.is_connected or not self._stream.revision):
-                await self._pool.check_access(live)
-                if not live.is_shared:
-                    return
             await live.started()
             if live.failure is None and not self.confirmed.done():
                 await self._confirm(live)

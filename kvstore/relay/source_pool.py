@@ -10,16 +10,17 @@ import asyncio
 from typing import Final
 
 from kvstore import log
-from kvstore.client.errors import AuthStoreOld, ClientError, InvalidAuthToken, PermissionDenied
+from kvstore.client import Client
+from kvstore.client.errors import (
+    AuthStoreOld,
+    ClientError,
+    InvalidAuthToken,
+    PermissionDenied,
+    TooManyOperations,
+)
 from kvstore.client.rpc.methods import TXN, WATCH
 from kvstore.member.state.watch.range_map import RangeMap
-from kvstore.pb.etcdserverpb_pb2 import (
-    RangeRequest,
-    RequestOp,
-    TxnRequest,
-    WatchProgressRequest,
-    WatchRequest,
-)
+from kvstore.pb.etcdserverpb_pb2 import RangeRequest, TxnRequest, WatchProgressRequest, WatchRequest
 from kvstore.relay.failover import LATE_S, can_reopen_streams
 from kvstore.relay.login_stream import LoginStream
 from kvstore.relay.namespace import Namespace
@@ -33,6 +34,7 @@ restarts, so that revision must stay ahead of compactions."""
 SHORT_WAIT_REVISIONS: Final = 1000
 """A watch shares a history source that is at most this many revisions before its start, or at most its own lag."""
 TOKEN_CHECK_TIMEOUT_S: Final = 1.0  # without a response, the token counts as valid
+CHECKED_RANGES_MAX: Final = 128  # per request; the default of --max-txn-ops
 
 
 class SourcePool:
@@ -44,7 +46,8 @@ class SourcePool:
         self._sources: dict[str, dict[WatchSource, None]] = {}  # by token
         self._sources_by_range: dict[str, RangeMap[WatchSource]] = {}  # the same sources, by token
         self.logins: dict[str, LoginStream] = {}  # each by its token and by its alias
-        self._access_checks: dict[WatchSource, asyncio.Task[None]] = {}
+        self._running_checks: dict[str, asyncio.Task[None]] = {}  # by token
+        self._next_checks: dict[str, tuple[asyncio.Task[None], set[WatchSource]]] = {}
         self.disconnected_at: dict[WatchSource, float] = {}  # when each live source lost its member
         self._is_cluster_unreachable = False  # whether a source has been disconnected for NO_LEADER_AFTER_S
 
@@ -87,37 +90,60 @@ class SourcePool:
         source.header = live.header  # for responses that precede the confirmation
         return source
 
+    async def check_new_stream(self, token: str, key: bytes, range_end: bytes) -> None:
+        """Checks the source that a stream's first watch would join, or else another source of the token. Checking each
+        later watch would cost the stream a round trip per watch."""
+        shared = (source for source in self._sources.get(token, ()) if source.is_shared)
+        if source := self.find(token, key, range_end) or next(shared, None):
+            await self.check_access(source)
+
     async def check_access(self, source: WatchSource) -> None:
         """Stops sharing a source if its token may no longer read its range. A source outlives its token, and in etcd
-        also its permission, but must then serve no new read or watch. Concurrent calls share a request."""
-        if source in self._access_checks:  # A request in flight may predate a revocation.
-            await asyncio.shield(self._access_checks[source])
-        if not source.token or not source.is_shared:
+        also its permission. Concurrent calls for one token share a check."""
+        token = source.token
+        if not token or not source.is_shared:
             return
-        if source not in self._access_checks:
-            self._access_checks[source] = asyncio.get_running_loop().create_task(self._check_access(source))
-        await asyncio.shield(self._access_checks[source])
+        if token not in self._next_checks:
+            self._next_checks[token] = asyncio.create_task(self._check_sources(token)), set()
+        check, sources = self._next_checks[token]
+        sources.add(source)
+        await asyncio.shield(check)
 
-    async def _check_access(self, source: WatchSource) -> None:
-        token, (key, range_end) = source.token, self._namespace.range(source.key, source.range_end)
-        # A member checks the permissions of the branch that does not run, so it need not visit the range's keys.
-        read = RequestOp(request_range=RangeRequest(key=key, range_end=range_end, serializable=True))
+    async def _check_sources(self, token: str) -> None:
+        if token in self._running_checks:  # A request in flight may predate a revocation.
+            await asyncio.wait((self._running_checks[token],))
+        self._running_checks[token], sources = self._next_checks.pop(token)
+        unchecked = [source for source in sources if source.is_shared]
         client = self._upstream.acquire(token)
         late_timer = asyncio.get_running_loop().call_later(LATE_S, self._upstream.failover.suspect)
         try:
             async with asyncio.timeout(TOKEN_CHECK_TIMEOUT_S):
-                await client.caller.read(TXN, TxnRequest(failure=[read]), leader=False)
+                starts = range(0, len(unchecked), CHECKED_RANGES_MAX)
+                batches = (unchecked[start : start + CHECKED_RANGES_MAX] for start in starts)
+                await asyncio.gather(*(self._check_batch(client, token, batch) for batch in batches))
+        except TimeoutError:
+            pass
+        finally:
+            late_timer.cancel()
+            del self._running_checks[token]
+            await self._upstream.release(token)
+
+    async def _check_batch(self, client: Client, token: str, sources: list[WatchSource]) -> None:
+        # A member checks the permissions of the branch that does not run, so it need not visit the ranges' keys.
+        request = TxnRequest()
+        for source in sources:
+            key, range_end = self._namespace.range(source.key, source.range_end)
+            request.failure.add(request_range=RangeRequest(key=key, range_end=range_end, serializable=True))
+        try:
+            await client.caller.read(TXN, request, leader=False)
             self._upstream.tokens.used(token)
         except (InvalidAuthToken, AuthStoreOld):
             self.stop_sharing(token)
-        except PermissionDenied:
-            source.is_shared = False
-        except (ClientError, TimeoutError):
+        except (PermissionDenied, TooManyOperations):
+            for source in sources:  # The ranges that are still permitted get new sources.
+                source.is_shared = False
+        except ClientError:
             pass  # Other errors say nothing about the token.
-        finally:
-            late_timer.cancel()
-            del self._access_checks[source]
-            await self._upstream.release(token)
 
     def stop_sharing(self, token: str) -> None:
         """Keeps new watches from the sources of a token that the cluster has rejected. A client that reconnects with

@@ -109,6 +109,7 @@ class RelayedStream:
             watch.resume()
 
     async def _serve(self) -> None:
+        is_checked = False
         try:
             while True:
                 if not self._requests:
@@ -117,7 +118,12 @@ class RelayedStream:
                 request = self._take_request()
                 kind = request.WhichOneof("request_union")
                 if kind == "create_request":
-                    await self._create(request.create_request)
+                    create = request.create_request
+                    create.key = create.key or b"\0"
+                    if not is_checked:
+                        await self.relay.pool.check_new_stream(self.token, create.key, create.range_end)
+                        is_checked = True
+                    await self._create(create)
                 elif kind == "cancel_request":
                     await self._cancel(request.cancel_request.watch_id)
                 elif kind == "progress_request":
@@ -127,7 +133,6 @@ class RelayedStream:
             self.end(client_error.code, client_error.message)
 
     async def _create(self, request: WatchCreateRequest) -> None:
-        request.key = request.key or b"\0"
         if request.range_end not in (b"", b"\0") and request.key >= request.range_end:
             self.reject("mvcc: watcher range is empty")
         elif request.start_revision < 0:

@@ -169,15 +169,22 @@ async def test_a_revocation_ends_no_open_watch_and_spares_a_narrower_one(store):
     assert (revisions(bystander), revisions(narrow), len(store.watches)) == ([101], [101], 2)
 
 
-@pytest.mark.parametrize(("is_connected", "check_count"), [(True, 2), (False, 1)])
-async def test_each_shared_watch_is_checked_except_in_an_outage(store, is_connected, check_count):
+async def test_further_watches_of_a_stream_wait_for_no_check(store):
     await store.connect()
-    store.watches[0].is_connected = is_connected
     stream = await store.connect()
     request = WatchCreateRequest(key=b"a/1", start_revision=101)
     stream.message(WatchRequest(create_request=request).SerializeToString())
     await settle()
-    assert (len(stream.call.sent), store.caller.read.call_count) == (2, check_count)
+    assert (len(stream.call.sent), store.caller.read.call_count) == (2, 1)
+
+
+async def test_concurrent_checks_of_one_token_share_their_requests(store):
+    pool, keys = store.relay.pool, [b"%d" % number for number in range(200)]
+    sources = [pool.open("token", key, b"") for key in keys]
+    await asyncio.gather(*map(pool.check_access, sources))
+    requests = [call.args[1] for call in store.caller.read.call_args_list]
+    assert [len(request.failure) for request in requests] == [128, 72]
+    assert {read.request_range.key for request in requests for read in request.failure} == set(keys)
 
 
 async def test_a_short_lag_does_not_wait_for_the_history_of_another_client(store):
