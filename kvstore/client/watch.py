@@ -183,9 +183,15 @@ class Watch(ProcessBound):
         """Reads until the server has confirmed the watch, and leaves any error to the first read."""
         try:
             while not self._state.is_created and not self._canceled:
-                await self._pump(lambda: self._state.is_created)
-        except Unreachable:
-            self._failure = None  # `wait_for_endpoints` is false, but the store may be up by the first read.
+                try:
+                    await self._pump(lambda: self._state.is_created)
+                except Unreachable:
+                    # `wait_for_endpoints` is false, but the store may be up by the next request or the first read.
+                    self._failure = None
+                    self._let_enter()
+                    await asyncio.sleep(PAUSE_LONGEST_S)
+                    if self._failure is not None:  # A reader has tried since.
+                        return
         except Exception as error:
             self._start_error = error
         finally:

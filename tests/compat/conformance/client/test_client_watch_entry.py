@@ -179,7 +179,9 @@ async def test_a_watch_that_was_entered_during_an_outage_gets_the_blocks_write(w
         is_up = True
         await client.caller.reach(20)
         await client.put("k", "v")
-        assert (await store.confirm_until(watch.next())).revision == 6
+        # The watch connects without being read. A compaction could otherwise remove its events.
+        await until(lambda: store.confirm() or watch.is_connected)
+        assert (await watch.next(10)).revision == 6
 
 
 async def test_a_confirmed_watch_costs_no_request(store):
