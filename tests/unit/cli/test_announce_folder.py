@@ -1,11 +1,13 @@
 """kvctl announce folder --validate: the fields of a service file correspond to the flags of kvctl announce."""
 
+import random
+
 import pytest
 
 from kvstore.cli.commands.announce.folder import plan_of
 from kvstore.cli.main import main
 from kvstore.cli.options import Settings
-from kvstore.services.readiness.files.service_file import read_services
+from kvstore.services.readiness.files.service_file import InvalidServiceFile, read_services
 
 SERVICE = b"""
 service: web
@@ -50,9 +52,9 @@ def test_fields_of_a_service_file_act_as_flags():
         ("command: a\ndirectory: srv", "4: directory: expected an absolute path, but got 'srv'"),
         ("command: A=secret a", "3: command: no shell runs it, so set A under 'environment'"),
         ("command: a\nenvironment: [A=secret]", "4: environment: expected a mapping"),
-        ("command: a\nenvironment: {A=secret}", "4: environment: expected NAME: value"),
-        ("command: a\nenvironment: {A: [secret]}", "4: environment: A: expected a single value"),
-        ("command: a\nenvironment: {A: secret, A: b}", "4: environment: A: duplicate key"),
+        ("command: a\nenvironment: {A=secret}", "4: environment: entry 1: expected NAME: value"),
+        ("command: a\nenvironment: {A: [secret]}", "4: environment: entry 1: expected a single value"),
+        ("command: a\nenvironment: {A: secret, A: b}", "4: environment: entry 2: duplicate key"),
         (
             "command: a\nenvironment:\n  A: *secret",
             "5: this is not YAML: found undefined alias; quote a value",
@@ -61,9 +63,9 @@ def test_fields_of_a_service_file_act_as_flags():
             "command: a\nenvironment:\n  A: !secret!x",
             "5: this is not YAML: found undefined tag handle; quote",
         ),
-        ("command: a\nenvironment:\n  A: !secret", "5: environment: A: the value is missing or invalid"),
-        ("command: a\nenvironment:\n  A: #secret", "5: environment: A: the value is missing or invalid"),
-        ('command: a\nenvironment:\n  A: "secret\\0"', "5: environment: A: the value is missing or invalid"),
+        ("command: a\nenvironment:\n  A: !secret", "5: environment: entry 1: the value is missing"),
+        ("command: a\nenvironment:\n  A: #secret", "5: environment: entry 1: the value is missing"),
+        ('command: a\nenvironment:\n  A: "secret\\0"', "5: environment: entry 1: the value is missing"),
         ("hold: 0s", "flip window and hold must be greater than 0"),
     ],
 )
@@ -74,6 +76,21 @@ def test_mistakes(line, mistake, tmp_path, capsys):
     assert f"error: {tmp_path}/web.yaml:" in stderr
     assert mistake in stderr
     assert "secret" not in stderr
+
+
+def test_no_error_quotes_a_part_of_a_mistyped_environment():
+    choices, error_count = random.Random(1), 0
+    pieces = ["secret"] * 6 + [*":,=@/#!*&%|>?\\'\" []{}", ": ", ", ", "\n  ", "!!", "<<"]
+    for _ in range(3000):
+        value = "".join(choices.choices(pieces, k=choices.randint(1, 5)))
+        entry = choices.choice(["A:", "A: ", "A="]) + value
+        environment = choices.choice([" {%s}", " {B: b, %s}", "\n  %s", "\n  B: b\n  %s", "\n  - %s"]) % entry
+        try:
+            read_services(f"service: web\ncommand: a\nenvironment:{environment}\n".encode())
+        except InvalidServiceFile as error:
+            assert "secret" not in str(error), environment
+            error_count += 1
+    assert error_count > 1000
 
 
 def test_a_service_needs_an_address(tmp_path, capsys):

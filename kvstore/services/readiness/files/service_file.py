@@ -169,25 +169,23 @@ def _command(node: Node) -> tuple[str, ...]:
 
 
 def _environment(node: Node) -> dict[str, str]:
-    """Parses the variables. No error contains a value, which may be a secret."""
+    """Parses the variables. No error quotes a value, which may be a secret, or a name: in {NAME:value} and
+    {NAME: a,b}, YAML takes a part of the value for a name."""
     if node.tag == NULL:
         return {}
     if not isinstance(node, MappingNode):
         raise InvalidServiceFile(line_of(node), "environment: expected a mapping, such as {NAME: value}")
     variables = {}
-    for key, value in node.value:
-        name, line = text("environment", key), line_of(key)
+    for position, (key, value) in enumerate(node.value, 1):
+        entry = f"environment: entry {position}"
+        name, line = text(entry, key), line_of(key)
         if not _VARIABLE_NAME.fullmatch(name):
-            raise InvalidServiceFile(
-                line, "environment: expected NAME: value, without = or spaces in the name"
-            )
+            raise InvalidServiceFile(line, f"{entry}: expected NAME: value, without = or spaces in the name")
         if name in variables:
-            raise InvalidServiceFile(line, f"environment: {name}: duplicate key")
-        variables[name] = text(f"environment: {name}", value)
+            raise InvalidServiceFile(line, f"{entry}: duplicate key")
+        variables[name] = text(entry, value)
         if value.tag == NULL or value.tag.startswith("!") or "\0" in variables[name]:
-            raise InvalidServiceFile(
-                line, f"environment: {name}: the value is missing or invalid; put it in quotes"
-            )
+            raise InvalidServiceFile(line, f'{entry}: the value is missing or invalid; write NAME: "value"')
     return variables
 
 
