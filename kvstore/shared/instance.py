@@ -64,6 +64,7 @@ MAX_WEIGHT = 256  # as in HAProxy; an instance with weight 0 is ready but gets n
 MAX_TAGS = 64
 MAX_RESPONSE_TIMEOUT_MS = 24 * 3600 * 1000
 LOOPBACK = "127.0.0.1"
+NO_ADDRESS = "unknown.invalid:1"  # An instance needs an address. This one never resolves (RFC 6761).
 _DRAIN_SUFFIX = b"/drain"
 _ROUTE_OPTIONS: dict[str, type] = {
     "strip_prefix": bool,

@@ -30,7 +30,7 @@ from kvstore.services.readiness.checks.probe import (
 )
 from kvstore.services.readiness.checks.probes import is_at_address, make_probe
 from kvstore.services.readiness.condition import Condition, condition_of
-from kvstore.services.readiness.process import Child, Children
+from kvstore.services.readiness.process import Child, Children, path_hint
 from kvstore.services.readiness.route_options import with_sticky_salt
 from kvstore.services.readiness.service_manager import ServiceManager
 from kvstore.services.readiness.shutdown import Shutdown
@@ -224,7 +224,7 @@ class Announcer:
             environment["PWD"] = plan.directory
         environment |= {**plan.environment, **probe.environment}
         child = self._children.start(plan.command, env=environment, cwd=plan.directory, stdin=stdin)
-        self._shutdown.watch(child)
+        self._shutdown.watch(child, path_hint(environment))
         log.info("started %s, pid %d", plan.command[0], child.pid)
         return child
 

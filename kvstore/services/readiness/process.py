@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from kvstore.shared.system.process_group import ProcessGroup
@@ -26,6 +27,12 @@ def describe_status(status: int) -> str:
     """Returns a text such as "status 139 (SIGSEGV)". Shells and container engines report signal N as 128 + N."""
     name = _SIGNAL_NAMES.get(status - 128)
     return f"status {status} ({name})" if name else f"status {status}"
+
+
+def path_hint(environment: Mapping[str, str] | None) -> str:
+    """Returns a text to append if a program was not found and PATH refers to itself, and otherwise ""."""
+    refers_to_itself = re.search(r"\$\{?PATH\b", (environment or {}).get("PATH", ""))
+    return " ($PATH in PATH is not expanded: list all directories)" if refers_to_itself else ""
 
 
 class CommandNotStarted(Exception):
@@ -102,7 +109,8 @@ class Children:
             if error.filename is not None and error.filename == options.get("cwd"):
                 reason = f"cannot enter the directory {error.filename}: {reason.lower()}"
             elif isinstance(error, FileNotFoundError):
-                raise CommandNotStarted(command[0], "no such program", 127) from None
+                reason = f"no such program{path_hint(options.get('env'))}"
+                raise CommandNotStarted(command[0], reason, 127) from None
             raise CommandNotStarted(command[0], reason, 126) from None
         child = Child(popen, self._loop.create_future())
         self._children[popen.pid] = child

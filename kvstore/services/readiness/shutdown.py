@@ -56,8 +56,9 @@ class Shutdown:
         self.has_command_crashed = False  # whether it failed before any other reason
         self._child: Child | None = None
 
-    def watch(self, child: Child) -> None:
-        """Shuts down when the command exits, and forwards signals to it."""
+    def watch(self, child: Child, not_found_hint: str = "") -> None:
+        """Shuts down when the command exits, and forwards signals to it. `not_found_hint` explains the status 127, with
+        which a script reports a missing program."""
         self._child = child
         loop = asyncio.get_running_loop()
         started_at = loop.time()
@@ -72,7 +73,7 @@ class Shutdown:
                 if child.killed_by
                 else f"exited with {describe_status(done.result())}"
             )
-            self.end(f"the command {how}{hint}")
+            self.end(f"the command {how}{not_found_hint if done.result() == 127 else hint}")
 
         child.exited.add_done_callback(exited)
 

@@ -1,5 +1,8 @@
 """`kvctl announce folder` with a real store, and the announcer pool that it shares with `kvctl announce docker`."""
 
+import asyncio
+import json
+import subprocess
 import sys
 
 import pytest
@@ -10,6 +13,7 @@ from kvstore.services.readiness.announcer_pool import AnnouncerPool
 from kvstore.services.readiness.process import Children
 from kvstore.shared.instance import Instance, State, decode, prefix
 from tests.support.routing.announcements import stored, until_stored
+from tools.launcher.programs import KVCTL
 from tools.launcher.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -43,6 +47,37 @@ async def test_services_of_a_folder_that_changes(env, tmp_path):
     await announcer.wait_line(rf"{env.service}/c: not ready: ")
     assert await announcer.stop() == 0
     assert await stored(env) == {}
+
+
+async def test_an_invalid_file_is_a_problem_in_the_status_until_it_is_repaired(env, tmp_path):
+    valid = f"service: {env.service}\nid: a\naddress: :1\ncheck: none\ncommand: sleep 1000\n"
+    (tmp_path / "a.yaml").write_text(valid)
+
+    async def problems():
+        command = [*KVCTL, f"--endpoints={env.endpoint}", "status", "-w", "json"]
+        status = await asyncio.to_thread(subprocess.run, command, capture_output=True, check=False)
+        entries = json.loads(status.stdout)["services"]
+        found = [text for entry in entries for text in entry["problems"] if str(tmp_path) in text]
+        assert status.returncode == 1 or not found
+        return found
+
+    async def has_no_problems():
+        return not await problems()
+
+    announcer = await env.kvctl("agent", "announce", "folder", str(tmp_path))
+    await until_stored(env, "a")
+    (tmp_path / "a.yaml").write_text(valid + "DB:secret: 2s\n")
+    [problem] = await until(problems)
+    assert f"{tmp_path}/a.yaml:6 cannot be loaded" in problem and "secret" not in problem
+    assert (await stored(env))["a"].is_ready
+    assert sum("started sleep" in line for line in announcer.lines) == 1
+
+    assert await announcer.stop() == 0
+    await env.kvctl("restarted", "announce", "folder", str(tmp_path))
+    assert await until(problems) == [problem]
+    (tmp_path / "a.yaml").write_text(valid)
+    await until_stored(env, "a")
+    await until(has_no_problems)
 
 
 async def test_a_command_that_ends_is_started_again(env, tmp_path):
@@ -93,6 +128,10 @@ async def test_a_crashing_command_stays_registered_as_failed_until_it_is_ready(e
     [
         ("command: /no/secret", "no such program"),
         (
+            "command: sleep 1000\nenvironment:\n  PATH: /secret:$PATH",
+            "no such program ($PATH in PATH is not expanded: list all directories)",
+        ),
+        (
             "command: sleep 1000\ndirectory: /nowhere",
             "cannot enter the directory /nowhere: no such file or directory",
         ),
@@ -109,6 +148,14 @@ async def test_a_command_that_cannot_be_run_is_registered_until_its_file_is_remo
         (tmp_path / "a.yaml").unlink()
         await next_record(watch, records)
     assert records == [("failed", f"the command cannot be run: {reason}"), None]
+
+
+async def test_a_path_that_refers_to_itself_runs_but_explains_a_missing_program(env, tmp_path):
+    (tmp_path / "a.yaml").write_text(
+        f"service: {env.service}\naddress: :1\ncommand: /usr/bin/env sleep 9\nenvironment:\n  PATH: /app:${{PATH}}"
+    )
+    announcer = await env.kvctl("agent", "announce", "folder", str(tmp_path))
+    await announcer.wait_line(r"exited with status 127 \(\$PATH in PATH is not expanded")
 
 
 async def test_a_command_that_was_ready_is_starting_after_its_restart(env, tmp_path):

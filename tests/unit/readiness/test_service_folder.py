@@ -5,7 +5,7 @@ import pytest
 from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.files.service_file import InvalidServiceFile, read_services
 from kvstore.services.readiness.files.service_folder import ServiceFolder
-from kvstore.shared.instance import Instance
+from kvstore.shared.instance import Instance, State, decode, encode
 
 
 def read(path):
@@ -21,6 +21,20 @@ def read(path):
 
 def names(wanted):
     return " ".join(sorted(plan.instance.id for plan in wanted.values()))
+
+
+def test_each_invalid_file_has_a_failed_instance(tmp_path):
+    for name, content in {"a.yaml": "a", "b.yaml": "!", "c ü.json": "?"}.items():
+        (tmp_path / name).write_text(content)
+    for backup in ("b.yaml~", "b.yaml.bak", "b.yaml.dpkg-old", ".b.yaml.swp", "#b.yaml#", ".#b.yaml"):
+        (tmp_path / backup).write_text("!")
+    folder = ServiceFolder(tmp_path, read)
+    assert names(folder.scan()) == "a"
+    stored = [decode(key, encode(plan.instance)) for key, plan in folder.failure_plans().items()]
+    assert [(instance.state, instance.answer.partition(" cannot")[0]) for instance in stored] == [
+        (State.FAILED, f"{tmp_path}/b.yaml:1"),
+        (State.FAILED, f"{tmp_path}/c ü.json"),
+    ]
 
 
 def test_files_that_change(tmp_path, caplog):

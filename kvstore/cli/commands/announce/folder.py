@@ -60,9 +60,9 @@ def folder(settings: Settings, /, path: Path, only_validate: bool, **defaults: A
 
     The fields of a file are `service`, `command`, the command's `environment` and working `directory`, and the flags
     of `kvctl announce` without the leading --. The flags below set the defaults for all files. New, changed and removed
-    files take effect within a second. An invalid file is reported and changes nothing. All services share one
-    connection to the store. Consul agent service definitions (*.json, *.hcl) are also accepted; a field that has no
-    equivalent in kvstore is reported.
+    files take effect within a second. An invalid file changes nothing, but makes `kvctl status` fail. All services
+    share one connection to the store. Consul agent service definitions (*.json, *.hcl) are also accepted; a field that
+    has no equivalent in kvstore is reported.
     """
     from kvstore.services.readiness.files.service_file import read_services
     from kvstore.services.readiness.files.service_folder import ServiceFolder, run

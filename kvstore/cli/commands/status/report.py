@@ -22,10 +22,9 @@ from kvstore.pb.etcdserverpb_pb2 import KvstoreMemberBehind
 from kvstore.services.certificates.records import Records
 from kvstore.services.certificates.status import status_of
 from kvstore.services.readiness.condition import Condition, condition_of
-from kvstore.services.readiness.docker.containers import NO_ADDRESS
 from kvstore.services.routing.candidates import route_candidates
 from kvstore.services.routing.shift_warnings import split_deviation
-from kvstore.shared.instance import Instance, State, format_time
+from kvstore.shared.instance import NO_ADDRESS, Instance, State, format_time
 from kvstore.shared.routes import InvalidRoute, Route, RouteTable, parse_route
 from kvstore.shared.shares import TrafficSplit
 
@@ -302,7 +301,9 @@ def _why_idle(instance: Instance, program: str = "docker") -> str:
         return "" if instance.weight else "its weight is 0; announce it with a higher weight"
     if instance.state is State.DRAINING:
         return f"draining; unless it is stopping, run `kvctl drain {instance.service}/{instance.id} --undo`"
-    if instance.address == NO_ADDRESS:  # The labels are invalid, so the container's log would not help.
+    if (
+        instance.address == NO_ADDRESS
+    ):  # The labels or the file are invalid, so the application's log is no help.
         return instance.answer
     log = f"`{program} logs {instance.name}`" if instance.name else "its log"
     answer = f" ({instance.answer})" if instance.answer else ""

@@ -1,5 +1,5 @@
 """Runs `kvctl announce folder`: announces the services defined in a directory and watches it for changes. If a file
-becomes invalid, its last valid definitions stay in effect."""
+becomes invalid, its last valid definitions stay in effect, and a failed instance reports it to `kvctl status`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import asyncio
 import logging
 import os
 import signal
+import socket
+import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,12 +17,15 @@ from typing import TYPE_CHECKING
 from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.announcer_pool import announcing_many
 from kvstore.services.readiness.files.service_file import InvalidServiceFile
+from kvstore.shared.instance import NO_ADDRESS, Instance, State, default_id
 
 if TYPE_CHECKING:
     from kvstore.client import Client
 
 ENDINGS = (".yaml", ".yml", ".json", ".hcl")
 SCAN_INTERVAL_S = 0.5
+INVALID_FILES = "invalid-service-files"
+"""The service whose instances report invalid files. Such a file may not even name its own service."""
 
 log = logging.getLogger(__name__)
 Signature = tuple[int, ...]  # inode, size and modification time; () if stat() fails
@@ -32,6 +37,7 @@ class _File:
     read: Signature | None = None  # the file's signature when it was last read
     plans: Sequence[Plan] = ()  # from the last valid version of the file
     problem: str = ""
+    line: int = 0  # the line of the problem, if it has one
 
 
 async def run(folder: ServiceFolder, make_client: Callable[[], Client]) -> int:
@@ -39,7 +45,7 @@ async def run(folder: ServiceFolder, make_client: Callable[[], Client]) -> int:
     async with announcing_many(make_client) as (pool, shutdown):
 
         def scan(*, at_once: bool = True) -> None:
-            pool.announce(folder.scan(at_once=at_once))
+            pool.announce(folder.scan(at_once=at_once) | folder.failure_plans())
 
         scan()
         log.info("watching %s; services defined: %d", folder.path, len(folder.scan()))
@@ -86,6 +92,24 @@ class ServiceFolder:
         self._report(problems)
         return self._plans
 
+    def failure_plans(self) -> dict[bytes, Plan]:
+        """Returns a failed instance for each invalid file. It omits the error's text, which may quote a secret."""
+        plans = {}
+        for name, file in self._files.items():
+            if file.problem:
+                host, path = (
+                    socket.gethostname(),
+                    os.fsencode(self.path.absolute() / name).decode(errors="replace"),
+                )
+                place = f"{path}:{file.line}" if file.line else path
+                answer = f"{place} cannot be loaded; see the log of `kvctl announce folder`"
+                instance_id = f"{default_id(host).lstrip('._:-') or 'host'}-{zlib.crc32(place.encode()):08x}"
+                instance = Instance(
+                    INVALID_FILES, instance_id, NO_ADDRESS, state=State.FAILED, host=host, answer=answer
+                )
+                plans[instance.key] = Plan(instance, check="")
+        return plans
+
     def _reload_if_changed(self, path: Path, file: _File, *, at_once: bool) -> None:
         """Reads the file if it has changed."""
         try:
@@ -97,11 +121,11 @@ class ServiceFolder:
         file.seen = signature
         if signature == file.read or not is_settled:
             return
-        file.read, file.problem = signature, ""
+        file.read, file.problem, file.line = signature, "", 0
         try:
             file.plans = self._read(path)
         except InvalidServiceFile as error:
-            file.problem = f"{path}:{error.line}: {error.text}"
+            file.problem, file.line = f"{path}:{error.line}: {error.text}", error.line
         except OSError as error:
             file.problem = f"{path}: {_reason(error)}"
         except Exception as error:  # one bad file must not affect the other services
