@@ -22,7 +22,7 @@ from kvstore.member.replication.driver import apply_config
 from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.encoding.checksums import SUMS_KEY, decode_sums
 from kvstore.member.state.encoding.records import META
-from kvstore.member.state.machine import MAP_BYTES, StateMachine
+from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.storage.backend import DATABASE, BackendOptions, Committed, SyncBackend
 from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
 from kvstore.member.state.storage.verification import check_database
@@ -93,7 +93,7 @@ class Replay:
         with open(database, "wb") as file, syncing(lambda: disk_sync.fdatasync(file.fileno())):
             file.writelines(repository.blocks(history, base, _map_in_threads))
         try:
-            with closing(open_environment(database, map_bytes=MAP_BYTES, sync=False)) as env:
+            with closing(open_environment(database, sync=False)) as env:
                 tables = open_tables(env, create=True, is_whole=True)
                 # Format 2 needs no check: the archiver checked every record before the upload, and the
                 # SHA-256 shows that the bytes have not changed since.

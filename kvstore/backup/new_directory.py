@@ -16,10 +16,9 @@ from kvstore.etcd_db.reader import Database
 from kvstore.member.commands import ETCD_ORIGIN
 from kvstore.member.settings.data_dir import DataDir, link_log
 from kvstore.member.state.encoding.records import ALARMS, MEMBERS, META
-from kvstore.member.state.machine import MAP_BYTES
 from kvstore.member.state.storage import tables
 from kvstore.member.state.storage.backend import DATABASE
-from kvstore.member.state.storage.process import commit, encode_frame, open_environment, open_tables
+from kvstore.member.state.storage.process import commit, encode_frame, map_size, open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
 from kvstore.member.wal.disk import RealDisk
 from kvstore.member.wal.log import Batch, Wal, WalFailed, WalMetadata
@@ -58,7 +57,8 @@ def write_state(
     """
     os.makedirs(database_dir(data_dir), mode=0o700)
     file = os.path.join(database_dir(data_dir), DATABASE)
-    env = open_environment(file, map_bytes=MAP_BYTES, sync=False)
+    # Small values take a little over twice as much space as in etcd's file.
+    env = open_environment(file, map_bytes=map_size(source, factor=3), sync=False)
     try:
         lmdb_tables = open_tables(env, create=True)
         with Database(source) as database, syncing(lambda: env.sync(True)):
@@ -115,7 +115,7 @@ def create_log(
     of the state and its size in bytes. `wal_dir` is an empty directory for the log, or "" to keep the log in
     `data_dir`."""
     file = os.path.join(database_dir(data_dir), DATABASE)
-    env = open_environment(file, map_bytes=MAP_BYTES, sync=True)
+    env = open_environment(file, sync=True)
     try:
         env.sync(True)
         reader = Reader(env, open_tables(env, create=False))

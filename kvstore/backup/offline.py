@@ -25,7 +25,7 @@ from kvstore.etcd_db.pages import BadDatabase
 from kvstore.etcd_db.wal import BadLog
 from kvstore.member.settings.data_dir import DataDirError, acquire
 from kvstore.member.snapshot import export_process
-from kvstore.member.state.machine import MAP_BYTES, StateMachine
+from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
@@ -108,14 +108,14 @@ def _export(database: str, temp_dir: str, path: str) -> None:
     """Writes the snapshot in `temp_dir` and renames it to `path`. Raises SaveFailed if the database is corrupt."""
     temp_path = os.path.join(temp_dir, "snapshot")
     try:
-        export_process.save(_with_all_tables(database, temp_dir), MAP_BYTES, temp_path)
+        export_process.save(_with_all_tables(database, temp_dir), temp_path)
     except CORRUPTION_ERRORS as error:
         reason = f"{database} is corrupt ({error}); start the member so that it repairs itself, or restore a backup"
         # This may be the only copy of the data, and most of it is probably intact. Decoding corrupt data can
         # raise any exception.
         with contextlib.suppress(Exception):
             os.unlink(temp_path)
-            export_process.save(database, MAP_BYTES, temp_path, verify=False)
+            export_process.save(database, temp_path, verify=False)
             move_into_place(temp_path, f"{path}.corrupt")
             reason += f". As a last resort, restore {path}.corrupt with --skip-hash-check; it contains the corrupt data"
         raise SaveFailed(reason) from None
@@ -126,14 +126,12 @@ def _with_all_tables(database: str, temp_dir: str) -> str:
     """Returns `database`, or an upgraded copy in `temp_dir` if an early release wrote it and it lacks tables."""
     with (
         contextlib.suppress(lmdb.NotFoundError),
-        contextlib.closing(
-            open_environment(database, map_bytes=MAP_BYTES, sync=False, read_only=True)
-        ) as env,
+        contextlib.closing(open_environment(database, sync=False, read_only=True)) as env,
     ):
         open_tables(env, create=False)
         return database
     copy = shutil.copyfile(database, os.path.join(temp_dir, DATABASE))
-    with contextlib.closing(open_environment(copy, map_bytes=MAP_BYTES, sync=False)) as env:
+    with contextlib.closing(open_environment(copy, sync=False)) as env:
         open_tables(env, create=True)
     return copy
 

@@ -35,7 +35,7 @@ from kvstore.member.archive.layout import Base, File, History
 from kvstore.member.archive.repository import BadFile, CatalogEntry, Repository
 from kvstore.member.commands import FromNewerMember
 from kvstore.member.snapshot import export_process
-from kvstore.member.state.machine import MAP_BYTES, StateMachine
+from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.shared.instance import format_time
 
@@ -95,7 +95,7 @@ def save(moment: Moment, path: str, progress: Progress = lambda done, total: Non
     OSError."""
     with replayed(moment, os.path.dirname(os.path.abspath(path)), progress) as (machine, reached):
         machine.abandon()
-        export_process.save(machine.database.path, MAP_BYTES, path)
+        export_process.save(machine.database.path, path)
         return reached
 
 

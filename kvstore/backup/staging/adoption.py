@@ -30,7 +30,6 @@ from kvstore.member.state.encoding.records import (
     META,
     QUOTAS,
 )
-from kvstore.member.state.machine import MAP_BYTES
 from kvstore.member.state.storage import tables
 from kvstore.member.state.storage.process import commit, encode_frame, open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
@@ -41,7 +40,7 @@ def adopt(path: str, cluster_rows: Callable[[Loaded], Rows]) -> tuple[Loaded, by
     """Rewrites the verified database at `path`, without syncing it. `cluster_rows` returns the rows that describe the
     new cluster. Returns what the database contains, and a digest that is equal for all databases with the same state at
     the same log position. Raises lmdb.Error."""
-    with closing(open_environment(path, map_bytes=MAP_BYTES, sync=False)) as env:
+    with closing(open_environment(path, sync=False)) as env:
         lmdb_tables = open_tables(env, create=False)
         with env.begin() as txn:
             counts = [txn.stat(table)["entries"] for table in lmdb_tables]

@@ -75,7 +75,7 @@ def copy_database(task: Task, path: str) -> tuple[int, int, int, int]:
             )
         # A copy of the database's pages would carry deleted values into the archive. The copy exists only to be
         # uploaded, and a sync would delay the syncs of the write-ahead log.
-        repack(task.database, path, map_bytes=task.map_bytes, sync=False, omit_compacted=True)
+        repack(task.database, path, sync=False, omit_compacted=True)
         with (
             closing(open_database(path)) as env,
             closing(Reader(env, open_tables(env, create=False))) as reader,

@@ -44,7 +44,8 @@ def run(
 ) -> None:
     """Runs the command that the module docstring describes, and passes its output to `write_output`. `spool` is the
     descriptor of the spool file. If no process reads that file during the run, the file ends up containing the entire
-    snapshot except the digest. With `verify`, a snapshot of a corrupt database raises Damaged."""
+    snapshot except the digest. With `verify`, a snapshot of a corrupt database raises Damaged. If MAP_BYTES is 0, the
+    map's size follows from the file's size."""
     kind, database, map_bytes = arguments
     with (
         closing(open_environment(database, map_bytes=int(map_bytes), sync=False, read_only=True)) as env,
@@ -69,7 +70,7 @@ def run(
         write_output(digest)
 
 
-def save(database: str, map_bytes: int, path: str, *, verify: bool = True) -> None:
+def save(database: str, path: str, *, verify: bool = True) -> None:
     """Writes the snapshot of a stopped member to a new file, and syncs it. Raises Damaged if the database is corrupt.
     Without `verify`, the data is not checked, and the file gets no digest."""
     with open(path, "xb", buffering=0) as file:
@@ -79,7 +80,7 @@ def save(database: str, map_bytes: int, path: str, *, verify: bool = True) -> No
             nonlocal last_output
             last_output = data
 
-        run(["snapshot", database, str(map_bytes)], file.fileno(), keep_last, verify=verify)
+        run(["snapshot", database, "0"], file.fileno(), keep_last, verify=verify)
         if verify:
             file.seek(0, os.SEEK_END)
             file.write(last_output)

@@ -18,6 +18,7 @@ Everything runs on the event loop's thread, except where DatabaseFile says other
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
@@ -45,8 +46,9 @@ from kvstore.member.state.mvcc.keyspace import Deleted, Keyspace
 from kvstore.member.state.mvcc.quotas import Quotas
 from kvstore.member.state.mvcc.read_view import ReadView
 from kvstore.member.state.reads import Reads
-from kvstore.member.state.storage import file_checksum, tables
+from kvstore.member.state.storage import file_checksum, process, tables
 from kvstore.member.state.storage.backend import (
+    DATABASE,
     BackendOptions,
     CallSoon,
     Failed,
@@ -65,7 +67,7 @@ from kvstore.pb.internal_pb2 import MemberRecord
 from kvstore.shared.memory_budget import MemoryBudget
 from kvstore.shared.scheduler import Scheduler, blocking_scheduler, run_to_end
 
-MAP_BYTES: Final = 64 << 30
+MAP_BYTES: Final = process.MAP_BYTES
 CEILING_SHARE: Final = 0.9
 """Above this fraction of LMDB's memory map, writes are rejected even without a quota, because a full map would stop the
 member."""
@@ -94,7 +96,7 @@ class StateMachine:
         directory: str,
         *,
         backend: str = "lmdb",
-        map_bytes: int = MAP_BYTES,
+        map_bytes: int = 0,
         quota_bytes: int = 0,
         sync: bool = True,
         inherit_fds: Sequence[int] = (),
@@ -111,9 +113,10 @@ class StateMachine:
         """Opens or creates the state in an existing directory. Blocks until the storage process has started.
 
         `backend` is "lmdb" in production, which commits through the storage process; "sync" commits in this process.
-        `map_bytes` is the address space to reserve, well above the quota. A `quota_bytes` of 0 or less disables the
-        quota. The storage process keeps `inherit_fds` open until it exits. `opener` opens the database; simulations
-        pass their own. `memory_bytes` is the member's memory limit; a low limit causes earlier flushes.
+        `map_bytes` is the address space to reserve, well above the quota; by default, it follows from the file's size.
+        A `quota_bytes` of 0 or less disables the quota. The storage process keeps `inherit_fds` open until it exits.
+        `opener` opens the database; simulations pass their own. `memory_bytes` is the member's memory limit; a low
+        limit causes earlier flushes.
 
         `on_failure` is called with the exception if the storage fails; the member must then stop.
         `call_soon_threadsafe` runs a callback on the event loop; the storage process requires it. `now` returns
@@ -124,7 +127,7 @@ class StateMachine:
         """
         if backend not in ("lmdb", "sync"):
             raise ValueError(f"invalid backend {backend!r}: expected 'lmdb' or 'sync'")
-        self.map_bytes = map_bytes
+        self.map_bytes = map_bytes = map_bytes or process.map_size(os.path.join(directory, DATABASE))
         self.memory_bytes = memory_bytes
         self._directory = directory
         self._on_failure = on_failure

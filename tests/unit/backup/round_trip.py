@@ -59,7 +59,7 @@ def readable(machine):
 def export(replica, path):
     """Writes the file that a member's export process would write."""
     with tempfile.TemporaryDirectory() as folder:
-        save(_copy(replica, folder), MAP_BYTES, str(path))
+        save(_copy(replica, folder), str(path))
     assert verify_digest(str(path)) is not None
     return path
 

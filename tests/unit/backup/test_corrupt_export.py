@@ -57,7 +57,7 @@ def writing(database):
 def exported(database):
     path = database.with_suffix(".snapshot")
     path.unlink(missing_ok=True)
-    save(str(database), MAP_BYTES, str(path))
+    save(str(database), str(path))
     return path.read_bytes()
 
 

@@ -62,7 +62,7 @@ def archive_base(database, path):
 
 def snapshot(database, path):
     """Runs the code behind the Snapshot RPC, and behind `kvctl snapshot save` with and without --data-dir."""
-    save(str(database), MAP_BYTES, str(path))
+    save(str(database), str(path))
 
 
 def compacted_state(directory):

@@ -229,7 +229,7 @@ def test_directory_of_a_running_restore_is_left_alone(snapshot, tmp_path):
 
 
 def test_lack_of_address_space_is_not_reported_as_a_file_error(snapshot, tmp_path, monkeypatch):
-    monkeypatch.setattr("kvstore.backup.new_directory.MAP_BYTES", 1 << 60)
+    monkeypatch.setattr("kvstore.member.state.storage.process.MAP_BYTES", 1 << 60)
     with pytest.raises(MemoryError):
         restore(str(snapshot), settings_for(tmp_path / "to"), Choices())
 

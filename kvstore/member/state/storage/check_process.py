@@ -13,7 +13,6 @@ from kvstore.member.child_exit import exit_with
 from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
 from kvstore.member.state.storage.verification import check_database
 
-MAP_BYTES: Final = 1 << 40
 BACKGROUND_NICENESS: Final = 19
 
 
@@ -24,7 +23,7 @@ def main() -> None:
     if is_in_use:
         os.nice(BACKGROUND_NICENESS)
     try:
-        env = open_environment(path, map_bytes=MAP_BYTES, sync=False, read_only=is_in_use)
+        env = open_environment(path, sync=False, read_only=is_in_use)
         # A copy from a member that runs release 0.1.0 gets its missing tables and checksums here.
         check_database(env, open_tables(env, create=not is_in_use, is_whole=True))
         env.close()

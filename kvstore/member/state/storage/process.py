@@ -81,6 +81,8 @@ ABSENT = 0xFFFF_FFFF
 REPLY = struct.Struct(">BQI")
 SIZE = struct.Struct(">Q")
 META_BYTES = 2 * 4096  # the minimum size of LMDB's two meta pages, which hold no data
+MAP_BYTES = 64 << 30
+"""The smallest map. Two maps must fit into 512 GiB, which is all the address space that many arm64 kernels provide."""
 COMMITS_PER_REMAP = 8
 """After this many commits the database file is mapped again, which takes 0.1 ms. Otherwise all pages that were ever
 read stay mapped and count as memory of this process and of the member."""
@@ -98,18 +100,25 @@ class BadFrame(ValueError):
     """The frame contradicts the stored data, which only a bug can cause."""
 
 
+def map_size(path: str, *, factor: int = 1) -> int:
+    """Returns a map size for `factor` times the file's size, with MAP_BYTES to spare. Even a reader needs that margin,
+    because it cannot begin a transaction after a member has extended the database beyond the reader's map."""
+    return MAP_BYTES + factor * (os.path.getsize(path) if os.path.isfile(path) else 0)
+
+
 def open_environment(
-    path: str, *, map_bytes: int, sync: bool, read_only: bool = False, zeroes_pages: bool = False
+    path: str, *, map_bytes: int = 0, sync: bool, read_only: bool = False, zeroes_pages: bool = False
 ) -> Any:
     """Opens the database with LMDB's safe defaults: two meta pages, and data synced before them. Without
-    `zeroes_pages`, the unused space of a new page holds whatever this process had in that memory before."""
+    `zeroes_pages`, the unused space of a new page holds whatever this process had in that memory before. By default,
+    the map's size follows from the file's size."""
     if not read_only and os.path.isfile(path) and os.path.getsize(path) < META_BYTES:
         os.unlink(path)  # the disk was full when the file was created, and LMDB would report it as corrupt
     directory_lock = lock_folder(os.path.dirname(path) or ".", exclusive=False) if read_only else None
     try:
         if not read_only:
             _allocate_lock_file(path + "-lock")
-        return _environment(path, map_bytes, sync, read_only, zeroes_pages)
+        return _environment(path, map_bytes or map_size(path), sync, read_only, zeroes_pages)
     finally:
         if directory_lock is not None:
             os.close(directory_lock)

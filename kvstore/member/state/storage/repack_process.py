@@ -28,12 +28,11 @@ from kvstore.member.state.encoding.checksums import (
 from kvstore.member.state.encoding.large_records import SPLIT_VERSION, append_split, split_newest
 from kvstore.member.state.encoding.records import BODIES, CHECKS, FLAGS_AT, HISTORY, KEYS, META, POSITION_SIZE
 from kvstore.member.state.storage.disk_room import lmdb_errors
-from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
+from kvstore.member.state.storage.process import CORRUPTION_ERRORS, map_size, open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
 from kvstore.member.state.storage.tables import load_applied
 from kvstore.member.state.storage.verification import check_database
 
-MAP_BYTES: Final = 1 << 40
 COMMIT_BYTES: Final = 8 << 20
 """The size of one transaction. A durable copy syncs each transaction, because one large sync at the end would delay
 the write-ahead log."""
@@ -42,16 +41,16 @@ ENTRY_OVERHEAD_BYTES: Final = 200  # the memory of an entry's key and Python obj
 Entry = tuple[bytes, bytes]
 
 
-def repack(
-    database: str, target: str, *, map_bytes: int = MAP_BYTES, sync: bool = True, omit_compacted: bool = False
-) -> None:
+def repack(database: str, target: str, *, sync: bool = True, omit_compacted: bool = False) -> None:
     """Copies the last commit of `database` to the new file `target`. With `omit_compacted`, the copy also lacks the
     values that a compaction in progress has yet to remove. Raises Damaged if the copy does not match the stored
     checksums, and lmdb.Error."""
-    with closing(open_environment(target, map_bytes=map_bytes, sync=sync, zeroes_pages=True)) as copy:
+    with closing(
+        open_environment(target, map_bytes=map_size(database), sync=sync, zeroes_pages=True)
+    ) as copy:
         tables = open_tables(copy, create=True, is_whole=True)
         with (
-            closing(open_environment(database, map_bytes=map_bytes, sync=False, read_only=True)) as source,
+            closing(open_environment(database, sync=False, read_only=True)) as source,
             closing(Reader(source, open_tables(source, create=False))) as reader,
         ):
             reader.see_one_commit()

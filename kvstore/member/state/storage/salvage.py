@@ -49,6 +49,7 @@ from kvstore.member.state.encoding.records import (
 from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.member.state.storage.process import (
     CORRUPTION_ERRORS,
+    map_size,
     open_environment,
     open_tables,
     store_latest,
@@ -57,7 +58,6 @@ from kvstore.member.state.storage.tables import APPLIED, APPLIED_KEY, Applied, a
 from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.shared.crc import crc32
 
-MAP_BYTES: Final = 1 << 40
 REBUILDABLE_TABLES: Final = {HISTORY, KEYS, LEASE_KEYS}
 COMMIT_BYTES: Final = 4 << 20
 """The maximum size of one transaction, which LMDB holds in memory."""
@@ -71,8 +71,9 @@ def salvage(damaged: str, target: str, *, may_lose: bool) -> bool:
     """Rebuilds the database in a new file `target`. With `may_lose`, a corrupt history or audit log is dropped;
     dropping the history is equivalent to a compaction. Returns whether anything was dropped. Raises Damaged if other
     data is lost, and another lmdb.Error if the new file cannot be written."""
-    source = open_environment(damaged, map_bytes=MAP_BYTES, sync=False, read_only=True)
-    new_env = open_environment(target, map_bytes=MAP_BYTES, sync=False)
+    source = open_environment(damaged, sync=False, read_only=True)
+    # A rebuilt table is not written in key order, so its pages may be only half full.
+    new_env = open_environment(target, map_bytes=map_size(damaged, factor=2), sync=False)
     tables = open_tables(new_env, create=True)
     damaged_tables = [_open_table_or_none(source, name) for name in TABLES]
     if damaged_tables[BODIES] is None:
