@@ -94,7 +94,7 @@ class PeerMeter:
 class Usage:
     """The resources that one user at one client address has used. `seconds` is time spent on the event loop."""
 
-    __slots__ = ("_usages", "address", "calls", "received_bytes", "seconds", "sent_bytes", "user")
+    __slots__ = ("_usages", "address", "calls", "received_bytes", "seconds", "seen_s", "sent_bytes", "user")
 
     def __init__(self, usages: Usages, address: str, user: str) -> None:
         self._usages = usages
@@ -102,16 +102,18 @@ class Usage:
         self.user = user
         self.calls = 0
         self.seconds = 0.0
+        self.seen_s = 0.0
+        """The value of `seconds` when this entry was last spared from eviction, or -1 after its eviction."""
         self.received_bytes = 0
         self.sent_bytes = 0
 
     def of_user(self, user: str) -> Usage:
-        """Returns the usage of `user` at the same address."""
-        return self if user == self.user else self._usages.of(self.address, user)
+        """Returns the usage of `user` at the same address. It replaces an evicted entry with a new one."""
+        return self if user == self.user and self.seen_s >= 0 else self._usages.of(self.address, user)
 
 
 class Usages:
-    """A member's usage by client address and user. It keeps the USAGES_MAX entries that have used the most time."""
+    """A member's usage by client address and user. It keeps USAGES_MAX entries, and evicts idle ones first."""
 
     def __init__(self) -> None:
         self.known: dict[tuple[str, str], Usage] = {}
@@ -120,9 +122,14 @@ class Usages:
         """Returns the entry for this address and user, and creates it if necessary."""
         usage = self.known.get((address, user))
         if usage is None:
-            if len(self.known) >= USAGES_MAX:
-                least_used = min(self.known, key=lambda name: self.known[name].seconds)
-                del self.known[least_used]
+            # This is second-chance eviction. Ranking by total time would favor former clients over busy newcomers.
+            while len(self.known) >= USAGES_MAX:
+                oldest = self.known.pop(next(iter(self.known)))
+                if oldest.seconds > oldest.seen_s:
+                    oldest.seen_s = oldest.seconds
+                    self.known[oldest.address, oldest.user] = oldest
+                else:
+                    oldest.seen_s = -1.0
             usage = self.known[address, user] = Usage(self, address, user)
         return usage
 

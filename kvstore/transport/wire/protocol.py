@@ -179,7 +179,7 @@ class WireProtocol(asyncio.Protocol):
         previous_last_stream = connection.last_stream
         try:
             connection.receive(data, now)
-            usage = connection.usage
+            usage = connection.usage = connection.usage.of_user(connection.usage.user)
             usage.seconds += self._read_queue.time.spend()
             usage.calls += (connection.last_stream - previous_last_stream) >> 1  # Stream numbers rise by 2.
             usage.received_bytes += len(data)
@@ -335,7 +335,8 @@ class WireProtocol(asyncio.Protocol):
             transport.abort()
             return
         if sender.output:
-            began, usage = perf_counter(), connection.usage
+            began = perf_counter()
+            usage = connection.usage = connection.usage.of_user(connection.usage.user)
             data = b"".join(sender.take_output())
             self._call_metrics.sent_bytes += len(data)
             transport.write(data)

@@ -24,11 +24,25 @@ def test_probes_are_remembered_by_check():
     assert (meter.successes, meter.failures) == (1, 0)
 
 
-def test_clients_with_the_least_usage_are_evicted_first():
+def test_idle_clients_are_evicted_and_an_active_client_keeps_its_counters():
     usages = Usages()
-    usages.of("10.0.0.1").seconds = 5
-    assert usages.of("10.0.0.1").of_user("ann") is usages.of("10.0.0.1", "ann")
-    for number in range(2 * USAGES_MAX):
-        usages.of(f"10.1.{number >> 8}.{number & 255}")
+    active = usages.of("10.0.0.1")
+    assert active.of_user("ann") is usages.of("10.0.0.1", "ann")
+    for number in range(3 * USAGES_MAX):
+        active.seconds += 0.001
+        usages.of(f"10.1.{number >> 8}.{number & 255}").seconds = 100
     assert len(usages.known) == USAGES_MAX
-    assert usages.of("10.0.0.1").seconds == 5
+    assert usages.known["10.0.0.1", ""] is active
+    assert ("10.1.0.0", "") not in usages.known
+
+
+def test_busy_newcomers_do_not_evict_each_other():
+    usages = Usages()
+    for number in range(USAGES_MAX):
+        usages.of(f"10.1.{number >> 8}.{number & 255}").seconds = 100
+    for visitor in range(200):
+        for number in range(5):
+            usages.of(f"10.2.0.{number}").calls += 1
+            usages.of(f"10.2.0.{number}").seconds += 0.001
+        usages.of(f"10.3.0.{visitor}").seconds = 1
+    assert [usages.of(f"10.2.0.{number}").calls for number in range(5)] == [200] * 5

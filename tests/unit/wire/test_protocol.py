@@ -10,6 +10,7 @@ import math
 import pytest
 
 from kvstore.rpc import Status
+from kvstore.shared.meters import USAGES_MAX
 from kvstore.transport.wire import frames as h2
 from kvstore.transport.wire.connection import Connection
 from kvstore.transport.wire.headers import CLOCK_LAG_S
@@ -104,6 +105,23 @@ def test_replies_of_one_iteration_are_one_write(side):
     assert side.kinds() == [h2.HEADERS, h2.DATA, h2.HEADERS] * 10
     side.receive(side.request(21, ECHO) + side.request(23, ECHO))
     assert len(side.transport.writes) == 1, "immediate replies are written immediately"
+
+
+@pytest.mark.parametrize("activity", ["request", "reply"])
+def test_a_connection_is_counted_again_after_its_idle_entry_was_evicted(side, activity):
+    side.receive(side.request(1, HOLD))
+    [(call, message)] = side.service.held
+    usages, name = call.usage._usages, (call.usage.address, "")
+    for number in range(3 * USAGES_MAX):
+        usages.of(f"10.1.{number >> 8}.{number & 255}").seconds = 100
+    assert name not in usages.known
+    if activity == "request":
+        side.receive(side.request(3, HOLD))
+        assert usages.known[name].calls == 1
+    else:
+        call.reply(message)
+        side.loop.run()
+        assert usages.known[name].sent_bytes > 0
 
 
 def test_a_full_socket_holds_messages_back(side):
