@@ -183,7 +183,7 @@ def _retransmission_state(sock: Socket | None, retransmits_evenly: bool = False)
     Unanswered probes count as retransmissions, because a host that has lost its address cannot send data at all. A
     server that is merely too busy to read still answers probes."""
     info = _tcp_info(sock)
-    if not info:
+    if len(info) <= _TCPI_BACKOFF:  # QEMU's user-mode emulation truncates the structure.
         return 0, False
     retransmits, probes = info[_TCPI_RETRANSMITS], info[_TCPI_PROBES]
     if retransmits_evenly and not info[_TCPI_BACKOFF]:

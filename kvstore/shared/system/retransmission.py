@@ -21,5 +21,5 @@ def retransmission_count(sock: socket.socket) -> int:
     """Returns how often Linux has retransmitted the oldest unacknowledged data, or 0 if that is unknown."""
     if sys.platform == "linux":
         with contextlib.suppress(OSError):  # Unix sockets lack the option.
-            return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)[2]  # tcpi_retransmits
+            return sum(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)[2:3])  # tcpi_retransmits
     return 0

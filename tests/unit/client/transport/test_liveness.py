@@ -66,6 +66,13 @@ def test_unacknowledged_data_ends_the_connection(sign: str) -> None:
     assert not connection.loop.waiting
 
 
+def test_four_bytes_of_tcp_info_are_no_error() -> None:
+    """QEMU's user-mode emulation returns only the first four bytes."""
+    connection = FakeConnection()
+    connection.getsockopt = lambda *_: bytes(4)
+    assert liveness._retransmission_state(connection, retransmits_evenly=True) == (0, False)
+
+
 def test_a_server_that_is_slow_keeps_its_connection() -> None:
     connection = FakeConnection()
     connection.is_busy = True
