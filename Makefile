@@ -24,7 +24,7 @@ ALL_CORES := -n $(WORKERS) --dist worksteal
 # In the slow tests, a worker waits half of the time.
 WAITING_TESTS := -n $(shell expr 2 \* $$(nproc)) --dist worksteal
 
-VERIFY := simulation members bugs crash archive differential generated cluster operations conformance takeover abuse routing availability python console compiled previous speed containers packages minimal current
+VERIFY := simulation members bugs crash archive differential generated cluster operations conformance takeover abuse routing availability python console compiled previous speed containers packages platforms minimal current
 .PHONY: chaos help venv conda-programs compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel test-availability test-unprivileged coverage verify $(VERIFY:%=verify-%) programs bench \
 	ready-to-routed clean
 
@@ -359,6 +359,13 @@ chaos: $(STAMP)  ## inject concurrent faults into real clusters; needs root (25 
 
 verify-packages: $(STAMP) ## test the units, the Debian package and cloud-init under a real systemd; needs root
 	$(PYTEST) tests/system/deploy --timeout 1800
+
+# Many arm64 kernels, such as Raspberry Pi OS's, give a process 512 GiB of address space. ulimit counts in KiB.
+verify-platforms: $(STAMP) ## test snapshots, defragmentation and repair in 512 GiB of address space, and hosts with only IPv6; needs root
+	ulimit -v 536870912 && $(PYTEST) tests/integration/backup tests/integration/kvctl/test_defrag.py \
+		tests/integration/cluster/test_new_member.py tests/unit/backup tests/unit/state/storage tests/unit/state/test_checksums.py \
+		tests/unit/api/services/test_snapshot.py tests/unit/server/test_defragmenter.py tests/unit/server/test_weekly_check.py $(ALL_CORES)
+	$(PYTEST) tests/system/platforms
 
 verify-minimal: $(STAMP) ## run `make demo test` as an ordinary user on a minimal Debian 12; needs root; TESTS=… selects some
 	$(RUN) -m tests.system.minimal demo test $(if $(TESTS),TESTS="$$TESTS")

@@ -33,6 +33,7 @@ jobs:
           - previous
           - containers
           - packages
+          - platforms
           - minimal
           - current
     runs-on: ubuntu-24.04
