@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -90,10 +90,9 @@ class MetricsServer:
         self._http.routes[:] = [Route(METRICS, page), *Checks(context).routes()]
         self._servers: list[Server] = []
 
-    async def serve(self, listeners: Sequence[tuple[socket.socket, AddTls | None]]) -> None:
-        """Serves on `listeners`: bound sockets, each with the function that adds TLS, or None for plain HTTP."""
-        for sock, add_tls in listeners:
-            self._servers.append(await serve(sock, {}, http1_factory=self._http.protocol, add_tls=add_tls))
+    async def serve(self, sock: socket.socket, add_tls: AddTls | None) -> None:
+        """Serves on a bound socket. `add_tls` is the function that adds TLS, or None for plain HTTP."""
+        self._servers.append(await serve(sock, {}, http1_factory=self._http.protocol, add_tls=add_tls))
 
     async def close(self) -> None:
         for server in self._servers:

@@ -26,7 +26,6 @@ from kvstore.member.peers.connection import (
     Dialer,
     Security,
     keep_alive,
-    parse_url,
     probe,
 )
 from kvstore.member.peers.link import (
@@ -106,17 +105,12 @@ class PeerTransport:
         self._closed = False
         self._snapshot_connections = SnapshotConnections(self)
 
-    async def start(
-        self, listen_urls: Sequence[str] = (), sockets: Sequence[tuple[socket.socket, bool]] = ()
-    ) -> None:
-        """Listens on `listen_urls` and on `sockets`, then dials all other members. `sockets` holds pairs of a bound
-        socket and whether it uses TLS."""
-        loop = asyncio.get_running_loop()
-        for url in listen_urls:
-            host, port, tls = parse_url(url)
-            self._servers.append(await loop.create_server(self._factory(tls), host, port))
-        for sock, tls in sockets:
-            self._servers.append(await loop.create_server(self._factory(tls), sock=sock))
+    async def listen(self, sock: socket.socket, tls: bool) -> None:
+        """Accepts the connections of other members on a bound socket."""
+        self._servers.append(await asyncio.get_running_loop().create_server(self._factory(tls), sock=sock))
+
+    def start(self) -> None:
+        """Dials all other members."""
         for node_id, urls in self._peers.items():
             self.set_peer(node_id, urls)  # The peer may have connected already.
         self._check()
@@ -130,10 +124,6 @@ class PeerTransport:
         link = self._links[node_id] = PeerLink(self, node_id, urls)
         if node_id in self._two_way_peers and self._is_proven(node_id, self._incoming_connections[node_id]):
             link.accepted(self._incoming_connections[node_id])
-
-    @property
-    def ports(self) -> list[int]:
-        return [sock.getsockname()[1] for server in self._servers for sock in server.sockets]
 
     def set_peer(self, node_id: int, urls: Sequence[str]) -> None:
         """Adds a member, or changes its URLs for the next time it is dialed."""

@@ -7,9 +7,8 @@ could.
 from __future__ import annotations
 
 import asyncio
-import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from kvstore.member.http.pages import Route
@@ -20,7 +19,6 @@ from kvstore.member.server.certificate_check import CertificateCheck
 from kvstore.member.server.corruption_check import CorruptionCheck
 from kvstore.shared.meters import ROUTED_SECONDS, Histogram
 from kvstore.transport.wire.call_metrics import NEVER_S, CallMetrics
-from kvstore.transport.wire.server import AddTls
 
 if TYPE_CHECKING:
     from kvstore.member.assembly import Member
@@ -48,6 +46,7 @@ class Monitoring:
         self,
         member: Member,
         *,
+        http: HttpServer,
         methods: Methods,
         call_metrics: CallMetrics,
         transport: PeerTransport,
@@ -88,12 +87,9 @@ class Monitoring:
             ready_to_routed=console.ready_to_routed if console is not None else Histogram(ROUTED_SECONDS),
             archive_behind_s=archive_behind_s,
         )
-        self._page = MetricsPage(sources)
-        self._metrics = MetricsServer(context, self._page)
-
-    async def serve(self, http: HttpServer, metrics: Sequence[tuple[socket.socket, AddTls | None]]) -> None:
-        http.routes.append(Route(METRICS, self._page))
-        await self._metrics.serve(metrics)
+        page = MetricsPage(sources)
+        http.routes.append(Route(METRICS, page))
+        self.metrics = MetricsServer(context, page)
 
     def tick(self) -> None:
         now = self._loop.time()
@@ -104,6 +100,3 @@ class Monitoring:
         self._certificate_check.tick(now)
         if self._console is not None:
             self._console.tick(now)
-
-    async def close(self) -> None:
-        await self._metrics.close()

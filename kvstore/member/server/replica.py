@@ -64,7 +64,7 @@ class Replica:
     """Connects the Raft driver to the write-ahead log, the peer transport and the snapshot transfers, and keeps the
     peer links in line with the membership.
 
-    Call transport.start() once everything is built, because other members can connect from then on."""
+    Call transport.listen() once everything is built, because other members can connect from then on."""
 
     def __init__(
         self,

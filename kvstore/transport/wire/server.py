@@ -30,7 +30,7 @@ duplicated. Otherwise, a member that is busy with iterations of 5 ms would admit
 
 
 class Server:
-    """Serves the clients of one socket, from listen() until close()."""
+    """Serves the clients of one address, from listen() until close()."""
 
     def __init__(
         self,
@@ -40,16 +40,15 @@ class Server:
         *,
         is_secure: bool,
     ) -> None:
-        self._sock = sock
         self.shared = shared
         self._make_protocol = make_protocol
         self._socket_file = str(sock.getsockname()) if sock.family == socket.AF_UNIX else ""
         self.is_secure = is_secure
         self._servers: list[asyncio.Server] = []
 
-    async def listen(self) -> None:
+    async def listen(self, bound: socket.socket) -> None:
         loop = asyncio.get_running_loop()
-        for sock in (self._sock, *(self._sock.dup() for _ in range(ACCEPTS_PER_ITERATION - 1))):
+        for sock in (bound, *(bound.dup() for _ in range(ACCEPTS_PER_ITERATION - 1))):
             if sock.family == socket.AF_UNIX:
                 server = await loop.create_unix_server(self._protocol, sock=sock, backlog=BACKLOG)
             else:
@@ -109,5 +108,5 @@ async def serve(
     protocol = partial(WireProtocol, shared)
     make_protocol = protocol if add_tls is None else add_tls(protocol)
     server = Server(sock, shared, make_protocol, is_secure=add_tls is not None)
-    await server.listen()
+    await server.listen(sock)
     return server

@@ -260,8 +260,10 @@ async def test_snapshot_to_a_member_that_cannot_be_dialed(tmp_path):
 async def test_host_with_several_addresses(monkeypatch):
     """The first address accepts no connections, and the second is an IPv6 one."""
     one, two = Member(1), Member(2)
-    await two.transport.start(["http://[::1]:0"])
-    port = two.transport.ports[0]
+    ipv6_socket = socket.create_server(("::1", 0), family=socket.AF_INET6)
+    port = ipv6_socket.getsockname()[1]
+    await two.transport.listen(ipv6_socket, tls=False)
+    two.transport.start()
     loop = asyncio.get_running_loop()
     resolved_hosts = []
 
@@ -272,7 +274,8 @@ async def test_host_with_several_addresses(monkeypatch):
             (socket.AF_INET6, socket.SOCK_STREAM, 0, "", ("::1", port)),
         ]
 
-    await one.transport.start(sockets=[(one.sock, False)])
+    await one.transport.listen(one.sock, tls=False)
+    one.transport.start()
     one.transport.set_peer(2, [f"http://[::1]:{port}"])
     await one.until(lambda: one.transport.connected(2))
     monkeypatch.setattr(loop, "getaddrinfo", getaddrinfo)

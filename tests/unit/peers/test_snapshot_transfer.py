@@ -60,7 +60,7 @@ async def test_disk_error_of_the_receiver_is_reported_to_the_sender(receiver, tm
 
 
 async def open_connection(receiver):
-    reader, writer = await asyncio.open_connection("127.0.0.1", receiver.transport.ports[0])
+    reader, writer = await asyncio.open_connection(*receiver.member.sock.getsockname())
     writer.write(encode_hello(HELLO))
     await reader.readexactly(len(encode_welcome(PeerWelcome())))
     return reader, writer

@@ -1,0 +1,84 @@
+"""kvstore/member/server/services.py: when a listener on 0.0.0.0 also accepts IPv6."""
+
+import asyncio
+import errno
+import socket
+
+import pytest
+
+from kvstore.member.server import services
+from kvstore.member.settings.config import load
+
+NAMES = {
+    b"10.0.0.5": [socket.AF_INET],
+    b"four.example": [socket.AF_INET],
+    b"six.example": [socket.AF_INET6],
+    b"both.example": [socket.AF_INET6, socket.AF_INET],
+}
+
+
+@pytest.fixture
+async def names(monkeypatch):
+    """Replaces DNS with the returned mapping from names to address families."""
+    known = dict(NAMES)
+
+    async def getaddrinfo(host, port):
+        if host not in known:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [(family, socket.SOCK_STREAM, 0, "", ()) for family in known[host]]
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(services, "RETRY_INTERVAL_S", 0.001)
+    return known
+
+
+def advertising(client, peer="localhost", listen="http://0.0.0.0:2379"):
+    flags = [f"--listen-client-urls={listen}", f"--advertise-client-urls=http://{client}:2379"]
+    return load([*flags, f"--initial-advertise-peer-urls=http://{peer}:2380"], {})
+
+
+@pytest.mark.parametrize(
+    ("client", "peer", "expected"),
+    [
+        ("[fd00::5]", "localhost", True),
+        ("six.example", "localhost", True),
+        ("10.0.0.5", "[fd00::5]", True),
+        ("missing.example", "six.example", True),
+        ("10.0.0.5", "10.0.0.5", False),
+        ("four.example", "both.example", False),
+        ("localhost", "localhost", False),
+    ],
+)
+async def test_only_a_host_without_ipv4_counts_as_ipv6(names, client, peer, expected):
+    assert await services.advertises_ipv6(advertising(client, peer)) is expected
+
+
+@pytest.mark.parametrize(("like", "expected"), [(b"six.example", True), (b"both.example", False)])
+async def test_decision_waits_for_a_name_that_resolves_late(names, like, expected):
+    decision = asyncio.create_task(services.advertises_ipv6(advertising("late.example")))
+    _, pending = await asyncio.wait([decision], timeout=0.02)
+    assert pending
+    names[b"late.example"] = names[like]
+    assert await decision is expected
+
+
+async def must_not_serve(sock):
+    with sock:
+        pytest.fail(f"opened {sock.getsockname()}")
+
+
+@pytest.mark.parametrize("host", ["[::]", "[fd00::5]"])
+async def test_port_with_an_explicit_ipv6_listener_gets_no_other(host):
+    config = advertising("[fd00::5]", listen=f"http://0.0.0.0:2379,http://{host}:2379")
+    await services.serve_ipv6(config, 2379, must_not_serve)
+
+
+async def test_host_without_ipv6_gets_a_warning(monkeypatch):
+    def create_server(*arguments, **options):
+        raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+
+    warnings = []
+    monkeypatch.setattr(socket, "create_server", create_server)
+    monkeypatch.setattr(services.log, "warn", lambda message, **fields: warnings.append(message))
+    await services.serve_ipv6(advertising("[fd00::5]"), 2379, must_not_serve)
+    assert warnings == ["port serves only IPv4"]
