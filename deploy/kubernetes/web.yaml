@@ -20,7 +20,10 @@ spec:
         - name: server
           image: kvstore:latest # replace with your image
           imagePullPolicy: IfNotPresent
-          args: [python, -m, http.server, "8000"]
+          args: [python, -m, http.server, --bind=$(POD_IP), "8000"]
+          env:
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
           lifecycle:
             preStop: # keep serving until the proxies are updated
               exec: {command: [sleep, "1"]}
@@ -31,7 +34,7 @@ spec:
             - kvctl
             - announce
             - web
-            - --address=$(POD_IP):8000
+            - --address=:8000 # at the pod's IPv4 or IPv6 address
             - --check=/
             # The proxy routes by host name, so add each name or IP address that clients use.
             - --route=web
@@ -43,8 +46,6 @@ spec:
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            - name: POD_IP
-              valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: KVCTL_ENDPOINTS, value: "kvstore:2379"}
 ---
 apiVersion: apps/v1
@@ -64,7 +65,7 @@ spec:
         - name: proxy
           image: kvstore:latest
           imagePullPolicy: IfNotPresent
-          args: [kvctl, route, builtin, --listen, "0.0.0.0:8080"]
+          args: [kvctl, route, builtin, --listen, ":8080"]
           env:
             - {name: KVCTL_ENDPOINTS, value: "kvstore:2379"}
           startupProbe: # a new proxy replaces an old one only once it serves the site
