@@ -17,6 +17,8 @@ from tools.launcher.programs import MissingRequirement, require_program, require
 
 CLIENT_ADDRESS = "10.77.0.1"
 """The address of the bridge, from which all clients connect."""
+IPV6_CLIENT_ADDRESS = "fd77::1"
+"""The address of the bridge in a network that has only IPv6."""
 ISOLATED = "KVSTORE_ISOLATED"
 OWN_NAMESPACES = "unshare --net --mount --pid --fork --kill-child --mount-proc".split()
 
@@ -46,14 +48,19 @@ def isolate(module: str) -> None:
     os.execvp(OWN_NAMESPACES[0], [*OWN_NAMESPACES, sys.executable, "-m", module, *sys.argv[1:]])
 
 
-def make_bridge() -> None:
+def make_bridge(address: str = CLIENT_ADDRESS) -> None:
     """Creates the bridge. Call it once, after isolate()."""
     run_shell(
         f"""ip link set lo up
         ip link add br0 type bridge
-        ip addr add {CLIENT_ADDRESS}/16 dev br0
+        {_add_address(address, "br0")}
         ip link set br0 up"""
     )
+
+
+def _add_address(address: str, device: str) -> str:
+    # Duplicate address detection would keep an IPv6 address unusable for a second.
+    return f"ip addr add {address}/16 dev {device}" + (" nodad" if ":" in address else "")
 
 
 def address(number: int) -> str:
@@ -86,7 +93,7 @@ class Host:
             ip link set {name} master br0 up"""
         )
         self.shell(
-            f"""ip addr add {address}/16 dev eth0
+            f"""{_add_address(address, "eth0")}
             ip link set eth0 up
             ip link set lo up"""
         )

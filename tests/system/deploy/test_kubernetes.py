@@ -2,13 +2,12 @@
 tests/system/containers/test_pods.py runs the manifests."""
 
 import os
-import re
 
 import pytest
 import yaml
 
 from kvstore.member.settings.config import load
-from tests.system.deploy.chart import CHART, DEPLOY, manifests, rendered
+from tests.system.deploy.chart import CHART, DEPLOY, manifests, pod_variables, rendered
 from tools.launcher.programs import require_module
 
 if not os.environ.get("CI"):
@@ -72,11 +71,7 @@ def test_member_accepts_the_variables_of_its_pod(values):
     (members,) = (
         entry for entry in objects(rendered(values)["members.yaml"]) if entry["kind"] == "StatefulSet"
     )
-    fields = {"metadata.name": "kvstore-1", "metadata.namespace": "default"}
-    variables = {}
-    for entry in members["spec"]["template"]["spec"]["containers"][0]["env"]:
-        value = entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
-        variables[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], value)
+    variables = pod_variables(members["spec"]["template"]["spec"]["containers"][0], "kvstore-1")
     config = load([], {name: value for name, value in variables.items() if name.startswith("KVSTORE")})
     assert [notice.setting for notice in config.notices] == []
     peer_urls = tuple(str(url) for url in config.initial_advertise_peer_urls)
