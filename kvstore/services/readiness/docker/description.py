@@ -11,7 +11,7 @@ from enum import Enum, auto
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from kvstore.services.readiness.docker.habits import DOCKER, Habits
+from kvstore.services.readiness.docker.habits import DOCKER, PODMAN, Habits
 from kvstore.services.readiness.docker.healthcheck import Health, interval_s, read_health, unix_time
 from kvstore.services.readiness.docker.kinds import doubtful_services, exclusion
 from kvstore.services.readiness.docker.labels import (
@@ -72,6 +72,7 @@ class Container:
     health: Health
     exit_code: int
     is_oom_killed: bool  # whether any of its processes was killed for lack of memory
+    keeps_oom_flag: bool  # whether `is_oom_killed` stays set after later exits
     start_error: str  # why the engine could not start the container, or ""
     restart_count: int  # how often the restart policy has restarted the container
     always_restarts: bool  # whether the restart policy applies to every exit
@@ -160,6 +161,7 @@ def read_container(
             health=read_health(document, habits),
             exit_code=int(state.get("ExitCode") or 0),
             is_oom_killed=bool(state.get("OOMKilled")),
+            keeps_oom_flag=habits is PODMAN,
             start_error=str(state.get("Error") or ""),
             restart_count=int(document.get("RestartCount") or 0),
             always_restarts=restart_policy in ("always", "unless-stopped"),

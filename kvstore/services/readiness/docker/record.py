@@ -173,7 +173,10 @@ class Record:
                 if self.is_described and event.started_at != container.started_at:
                     # The observed signals belong to the new run, unless its start event was lost.
                     run = Run() if Fact.STREAM_INTERRUPTED in self.facts else replace(run, listening=None)
-                if event.is_oom_killed:  # Podman has no `oom` event.
+                # Podman has no `oom` event. Until a run has ended, even Docker's flag may describe the previous run.
+                has_ended = run.is_exit_pending or event.phase in (Phase.EXITED, Phase.RESTARTING)
+                is_new = self.is_described and not container.is_oom_killed
+                if event.is_oom_killed and has_ended and (is_new or not event.keeps_oom_flag):
                     run = replace(run, has_oom_kill=True)
                 facts, knowledge = self.facts & ~Fact.STALE, Knowledge.CONFIRMED
                 return replace(self, container=event, knowledge=knowledge, facts=facts, run=run, error="")

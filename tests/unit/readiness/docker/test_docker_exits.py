@@ -101,6 +101,38 @@ def test_podman_reports_an_oom_kill_only_in_the_description(logged):
     assert logged() == [line("WARNING", OUT_OF_MEMORY)]
 
 
+@pytest.mark.parametrize("is_podman", [False, True])
+@pytest.mark.parametrize("status", [3, 137])
+@pytest.mark.parametrize("restarts_announcer", [False, True])
+def test_the_run_after_an_oom_kill_is_not_blamed_on_memory(logged, is_podman, status, restarts_announcer):
+    host = serving(is_podman=is_podman)
+    state = host.engine.containers["a"]["State"]
+    state["OOMKilled"] = True
+    host.engine.exit("a", 137, restarts=True)
+    host.settle()
+    host.engine.start_again("a")
+    if restarts_announcer:
+        host.restart_announcer()
+    assert host.settle()
+    state["OOMKilled"] = is_podman  # Docker 20.10 clears the flag at the next exit, and Podman never does.
+    host.engine.exit("a", status)
+    assert "memory" not in str(host.status(RouteTable(), host.settle()))
+    assert ["memory" in text for _, text in logged()] == [True, False]
+    host.restart_announcer()
+    assert "memory" not in str(host.status(RouteTable(), host.settle()))
+
+
+def test_docker_reports_a_second_oom_kill_even_if_its_event_is_lost(logged):
+    host = serving()
+    host.engine.containers["a"]["State"]["OOMKilled"] = True
+    for _ in range(2):
+        host.engine.exit("a", 137, restarts=True)
+        host.settle()
+        host.engine.start_again("a")
+        host.settle()
+    assert logged() == [line("WARNING", OUT_OF_MEMORY)] * 2
+
+
 def test_the_withdrawal_does_not_wait_for_the_inspection_and_the_log_survives_its_failure(logged):
     host = serving()
     host.engine.exit("a", 3)
