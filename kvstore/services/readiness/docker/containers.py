@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
@@ -63,7 +63,7 @@ class AwaitedListener(NamedTuple):
 
 @dataclass(slots=True)
 class Containers:
-    """All labelled containers of an engine, by id."""
+    """The labelled containers of an engine, by id. Only a limited number of the exited ones have a record."""
 
     site: Site
     hold_s: float = DEFAULT_HOLD_S  # how long this host's proxy holds requests, or 0
@@ -74,6 +74,8 @@ class Containers:
     left_ready: list[Instance] = field(default_factory=list)
     # The records of the exits that have not been logged yet, oldest first.
     exits: deque[Record] = field(default_factory=lambda: deque(maxlen=OUTAGES_MAX))
+    # The IDs of the forgotten containers that were stopped on purpose. Their descriptions may look like crashes.
+    retired: set[str] = field(default_factory=set)
     # The containers that an inspection has found removed before their exit event. Their signals explain that event.
     _overtaken: dict[str, Record] = field(default_factory=dict)
     _has_changed: bool = False  # since the last advance()
@@ -145,6 +147,15 @@ class Containers:
         """Discards the projects' service names, which must be chosen again once the route claims are known."""
         self._services = {}
 
+    def forget_exited(self, inspecting: Collection[str]) -> None:
+        """Limits the records that each event scans. The latest exits stay, because more of their events may follow."""
+        kept = {*inspecting, *(record.container.id for record in self.outages())}
+        exited = (r for r in self.records.values() if r.is_described and r.container.phase is Phase.EXITED)
+        unused = sorted((r for r in exited if r.container.id not in kept), key=lambda r: r.version)
+        for record in unused[:-OUTAGES_MAX]:
+            if self.records.pop(record.container.id).run.was_stopped:
+                self.retired.add(record.container.id)
+
     def apply(self, container_id: str, event: events.Change) -> None:
         """Applies an event to a container's record, if there is one."""
         if record := self.records.get(container_id):
@@ -178,6 +189,7 @@ class Containers:
             self._has_changed |= not record.run.listening and record.awaits_probe(self.now)
         if action == "destroy":
             self._overtaken.pop(container_id, None)
+            self.retired.discard(container_id)
             self._touch(container_id)  # A pending description must not revive a record that is kept.
             self._remove(container_id)
         elif action == "oom":  # The container may keep running, so this needs no inspection.

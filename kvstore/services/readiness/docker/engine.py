@@ -12,6 +12,7 @@ import contextlib
 import logging
 import math
 import os
+import re
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn
@@ -19,11 +20,12 @@ from urllib.parse import urlsplit
 
 from kvstore.client.threads.cancellation import spawn, stop
 from kvstore.services.readiness.docker.api import Api, EngineError, connect
-from kvstore.services.readiness.docker.containers import Containers
+from kvstore.services.readiness.docker.containers import OUTAGES_MAX, Containers
 from kvstore.services.readiness.docker.description import Container, network_container
 from kvstore.services.readiness.docker.event_stream import EventStream
-from kvstore.services.readiness.docker.habits import PODMAN
+from kvstore.services.readiness.docker.habits import PODMAN, STOP_STATUSES
 from kvstore.services.readiness.docker.healthcheck import read_health, unix_time
+from kvstore.services.readiness.docker.kinds import exclusion
 from kvstore.services.readiness.docker.labels import is_labeled, service_prefixes
 from kvstore.services.readiness.docker.record import Fact, Listed, Noted, Record
 from kvstore.services.readiness.docker.veth import find_interface
@@ -262,6 +264,11 @@ class Engine:
         for each in listed:
             if "Labels" not in each or is_labeled(each["Labels"] or {}):  # The engine has no such filter.
                 has_exited[each["Id"]] = each.get("State") in ("exited", "created", "dead")
+        exited = sorted((each for each in listed if has_exited.get(each["Id"])), key=_outage_rank)
+        # Thousands of exited containers can accumulate, and the status shows only OUTAGES_MAX of them.
+        ignored = {each["Id"] for each in exited[:-OUTAGES_MAX]} | self._containers.retired
+        ignored -= self._containers.records.keys()
+        has_exited = {key: value for key, value in has_exited.items() if not (value and key in ignored)}
         tasks = {key: self._start_inspection(key) for key in self._containers.apply_list(has_exited, version)}
         for each in listed:
             self._containers.apply(each["Id"], Listed(has_exited.get(each["Id"], False), each))
@@ -295,6 +302,7 @@ class Engine:
                 self._fail_inspection(container_id, error)
                 await asyncio.sleep(backoff.next_s())
         del self._inspecting[container_id]
+        self._containers.forget_exited(self._inspecting)
         self._notify()
 
     def _fail_inspection(self, container_id: str, error: Exception) -> None:
@@ -343,6 +351,14 @@ class Engine:
         veths = {**record.run.veths, **found}
         self._containers.apply(record.container.id, Noted(veths=veths))
         return {name: veths[key] for name, (key, _, _) in endpoints.items() if key in veths}
+
+
+def _outage_rank(entry: Mapping[str, Any]) -> tuple[bool, bool, bool, int]:
+    """Returns a sort key for a listed container that has exited. The likeliest and newest outage sorts last."""
+    found = re.match(r"Exited \((-?\d+)\)", entry.get("Status") or "")
+    status = int(found[1]) if found else None  # A container that could never start has no status.
+    is_server = not exclusion({"Config": {"Labels": entry.get("Labels")}, "HostConfig": {}})
+    return is_server, status not in (None, *STOP_STATUSES), status != 0, entry.get("Created") or 0
 
 
 def _endpoints(document: Mapping[str, Any]) -> dict[str, tuple[str, str, str]]:
