@@ -28,7 +28,9 @@ RUN mkdir -p /built \
 
 FROM python:3.11-slim-trixie
 COPY --from=build /opt/kvstore /opt/kvstore
-RUN groupadd --system --gid 2379 kvstore \
+# The import caches bytecode for the health check, whose user cannot write to the standard library.
+RUN /opt/kvstore/bin/python -c 'import contextlib, json, pathlib, socket' \
+    && groupadd --system --gid 2379 kvstore \
     && useradd --system --uid 2379 --gid kvstore --home-dir /data --create-home kvstore \
     && chmod 755 /data \
     && ln -s /data /var/lib/kvstore-up
@@ -42,5 +44,7 @@ ENV PATH=/opt/kvstore/bin:$PATH \
     KVSTORE_DEFAULT_DATA_DIR=/data/member.etcd \
     KVSTORE_DEFAULT_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 \
     KVSTORE_DEFAULT_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379
-HEALTHCHECK --interval=5s --timeout=5s --start-period=20s --retries=3 CMD ["healthcheck"]
+# Each check starts two programs, and makes the engine write to disk. Docker 25 and later check every 5 s until the
+# container is healthy or the start period ends; older engines would reject --start-interval.
+HEALTHCHECK --interval=30s --timeout=5s --start-period=60s --retries=3 CMD ["healthcheck"]
 ENTRYPOINT ["entrypoint"]

@@ -9,6 +9,8 @@ x-kvstore: &kvstore
   image: kvstore
   pull_policy: never
   restart: unless-stopped
+  # Before Docker 25, `up --wait` would otherwise take the image's interval of 30 s.
+  healthcheck: {interval: 5s, start_period: 20s}
 
 x-environment: &environment
   KVSTORE_INITIAL_CLUSTER: n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380

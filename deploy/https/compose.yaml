@@ -9,6 +9,7 @@ x-kvstore: &kvstore
   image: kvstore
   network_mode: host
   restart: unless-stopped
+  healthcheck: {disable: true} # The image's check tests nothing in a container without a member.
 
 services:
   store:
@@ -16,6 +17,8 @@ services:
     environment:
       KVSTORE_LISTEN_CLIENT_URLS: http://127.0.0.1:2379
     volumes: ["store:/data"]
+    # Before Docker 25, `up --wait` would otherwise take the image's interval of 30 s.
+    healthcheck: {interval: 5s, start_period: 20s}
 
   # Announces labeled containers.
   announcer:

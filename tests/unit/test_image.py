@@ -1,13 +1,19 @@
 """The container image's own settings (Dockerfile) and its health check, without a container engine."""
 
+import asyncio
 import importlib.machinery
 import importlib.util
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+import yaml
+from aiohttp import web
 
 from kvstore.member.settings.config import load
+from tools.launcher.routing import http_server
 
 ROOT = Path(__file__).parent.parent.parent
 IMAGE = dict(re.findall(r"\b(KVSTORE_\w+)=(\S+)", (ROOT / "Dockerfile").read_text()))
@@ -52,3 +58,37 @@ def test_the_health_check_uses_the_address_that_the_member_listens_on(
     environment = {**IMAGE, **variables}
     (tmp_path / "environ").write_text("".join(f"{name}={value}\0" for name, value in environment.items()))
     assert healthcheck.listened(tmp_path) == url
+
+
+def test_the_health_check_is_rare_and_uses_only_options_of_docker_20():
+    (line,) = re.findall(r"^HEALTHCHECK .*", (ROOT / "Dockerfile").read_text(), re.MULTILINE)
+    options = dict(re.findall(r"--([\w-]+)=(\S+)", line))
+    assert options.keys() == {"interval", "timeout", "start-period", "retries"}
+    assert options["interval"] == "30s"
+
+
+@pytest.mark.parametrize("name", ["compose.yaml", "https/compose.yaml"])
+def test_compose_does_not_wait_for_the_interval_of_the_image(name):
+    services = yaml.safe_load((ROOT / "deploy" / name).read_text())["services"].values()
+    for service in (each for each in services if each["image"] == "kvstore"):
+        is_member = "command" not in service
+        expected = {"interval": "5s", "start_period": "20s"} if is_member else {"disable": True}
+        assert service["healthcheck"] == expected
+
+
+@pytest.mark.parametrize("status", [200, 503])
+async def test_the_health_check_of_the_usual_address_imports_no_http_client(healthcheck, status):
+    async def handle(request):
+        return web.Response(status=status if request.path == "/livez" else 404)
+
+    async with http_server(handle) as address:
+        host, _, port = address.rpartition(":")
+        program = f"""
+import sys
+script = {{"__name__": "healthcheck"}}
+exec(open({healthcheck.__file__!r}).read(), script)
+print(script["is_live"](({host!r}, {port})), {{"ssl", "urllib.request"}} & sys.modules.keys())
+"""
+        output = await asyncio.to_thread(subprocess.check_output, [sys.executable, "-S", "-c", program])
+    assert output.decode() == f"{status == 200} set()\n"
+    assert not healthcheck.is_live((host, int(port)))
