@@ -38,12 +38,11 @@ from kvstore.services.readiness.docker.labels import (
 from kvstore.services.readiness.docker.lineage import Listing, Origin
 from kvstore.services.readiness.docker.projects import services_by_project
 from kvstore.services.readiness.docker.record import DEFAULT_HOLD_S, HEALTH_AFTER, PHASE_AFTER, Fact, Record
-from kvstore.shared.instance import Instance, InvalidInstance, State, at_host, check, default_id
+from kvstore.shared.instance import NO_ADDRESS, Instance, InvalidInstance, State, at_host, check, default_id
 
 RECORDED_EVENTS = {"start", "unpause", "restart", "rename", "update", "kill", "health_status"}
 RECORDED_EVENTS |= {*PHASE_AFTER, *HEALTH_AFTER}
 OUTAGES_MAX = 100  # The details for `kvctl status` must fit into one datagram.
-NO_ADDRESS = "unknown.invalid:1"  # An instance needs an address. This one never resolves (RFC 6761).
 UNCONFIRMED = "the engine does not confirm the container's address: check that the engine is running"
 
 
