@@ -6,25 +6,21 @@ the member is serving wait in the socket's backlog.
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import errno
 import os
 import random
 import socket
 import stat
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvstore import log
 from kvstore.member.api.context import simple_tokens
 from kvstore.member.api.tokens import TokenOptions, Tokens, open_jwt, parse_options
 from kvstore.member.http.server import HttpServer
 from kvstore.member.server.fatal import MemberFailed
-from kvstore.member.server.peer_address import RETRY_INTERVAL_S
 from kvstore.member.settings.config import Config
 from kvstore.member.settings.values import Url
 from kvstore.member.state.machine import StateMachine
@@ -121,35 +117,6 @@ def bind(url: Url, *, reuse_port: bool = False, listens: bool = True) -> socket.
         raise OSError(f"listen tcp {url.host}:{url.port}: bind: {error.strerror or error}{hint}") from None
     sock.setblocking(False)
     return sock
-
-
-async def serve_ipv6(config: Config, port: int, serve_on: Callable[[socket.socket], Awaitable[None]]) -> None:
-    """Adds an IPv6-only socket to the listener on 0.0.0.0:`port` if the member advertises IPv6. etcd always opens
-    both families, but the firewall of a member that advertises IPv4 may not cover IPv6."""
-    urls = config.listen_client_urls + config.listen_client_http_urls
-    urls += config.listen_peer_urls + config.listen_metrics_urls
-    if any(":" in url.host and url.port == port for url in urls) or not await advertises_ipv6(config):
-        return
-    try:
-        shares = config.socket_reuse_port
-        await serve_on(socket.create_server(("::", port), family=socket.AF_INET6, reuse_port=shares))
-    except OSError as error:  # The host has no IPv6, or another process has the port.
-        log.warn("port serves only IPv4", port=port, error=str(error))
-
-
-async def advertises_ipv6(config: Config) -> bool:
-    """Returns whether an advertised host has only IPv6 addresses. Waits for names that do not resolve yet."""
-    urls = config.advertise_client_urls + config.initial_advertise_peer_urls
-    pending = {url.host for url in urls} - {"", "localhost"}
-    while pending and not any(":" in host for host in pending):
-        for host in sorted(pending):
-            with contextlib.suppress(OSError):
-                found = await asyncio.get_running_loop().getaddrinfo(host.encode(), 0)
-                if all(family == socket.AF_INET6 for family, *_ in found):
-                    return True
-                pending.remove(host)
-        await asyncio.sleep(RETRY_INTERVAL_S if pending else 0)
-    return bool(pending)
 
 
 def _bind_file(path: str) -> socket.socket:

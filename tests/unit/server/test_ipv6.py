@@ -1,13 +1,16 @@
-"""kvstore/member/server/services.py: when a listener on 0.0.0.0 also accepts IPv6."""
+"""kvstore/member/server/ipv6.py: when a listener on 0.0.0.0 also accepts IPv6."""
 
 import asyncio
 import errno
 import socket
+import threading
+from types import SimpleNamespace
 
 import pytest
 
-from kvstore.member.server import services
+from kvstore.member.server import ipv6
 from kvstore.member.settings.config import load
+from tools.launcher.waiting import until
 
 NAMES = {
     b"10.0.0.5": [socket.AF_INET],
@@ -18,17 +21,17 @@ NAMES = {
 
 
 @pytest.fixture
-async def names(monkeypatch):
+def names(monkeypatch):
     """Replaces DNS with the returned mapping from names to address families."""
     known = dict(NAMES)
 
-    async def getaddrinfo(host, port):
+    def getaddrinfo(host, port):
         if host not in known:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return [(family, socket.SOCK_STREAM, 0, "", ()) for family in known[host]]
 
-    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", getaddrinfo)
-    monkeypatch.setattr(services, "RETRY_INTERVAL_S", 0.001)
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(ipv6, "RETRY_INTERVAL_S", 0.001)
     return known
 
 
@@ -49,13 +52,13 @@ def advertising(client, peer="localhost", listen="http://0.0.0.0:2379"):
         ("localhost", "localhost", False),
     ],
 )
-async def test_only_a_host_without_ipv4_counts_as_ipv6(names, client, peer, expected):
-    assert await services.advertises_ipv6(advertising(client, peer)) is expected
+def test_only_a_host_without_ipv4_counts_as_ipv6(names, client, peer, expected):
+    assert ipv6.advertises_ipv6(advertising(client, peer)) is expected
 
 
 @pytest.mark.parametrize(("like", "expected"), [(b"six.example", True), (b"both.example", False)])
 async def test_decision_waits_for_a_name_that_resolves_late(names, like, expected):
-    decision = asyncio.create_task(services.advertises_ipv6(advertising("late.example")))
+    decision = asyncio.create_task(asyncio.to_thread(ipv6.advertises_ipv6, advertising("late.example")))
     _, pending = await asyncio.wait([decision], timeout=0.02)
     assert pending
     names[b"late.example"] = names[like]
@@ -67,10 +70,34 @@ async def must_not_serve(sock):
         pytest.fail(f"opened {sock.getsockname()}")
 
 
+def extended(config, *ports):
+    listeners = ipv6.Ipv6Listeners(config)
+    for port in ports:
+        sock = SimpleNamespace(family=socket.AF_INET, getsockname=lambda port=port: ("0.0.0.0", port))
+        listeners.extend(sock, must_not_serve)
+    return listeners
+
+
+async def test_all_listeners_share_one_lookup_that_cannot_delay_the_exit(monkeypatch):
+    threads, may_respond = [], threading.Event()
+
+    def getaddrinfo(host, port):
+        threads.append(threading.current_thread())
+        may_respond.wait(30)
+        return [(socket.AF_INET,)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    listeners = extended(advertising("slow.example"), 2379, 2380, 2381)
+    await until(lambda: threads)
+    may_respond.set()
+    await asyncio.gather(*listeners.tasks)
+    assert [thread.daemon for thread in threads] == [True]
+
+
 @pytest.mark.parametrize("host", ["[::]", "[fd00::5]"])
 async def test_port_with_an_explicit_ipv6_listener_gets_no_other(host):
     config = advertising("[fd00::5]", listen=f"http://0.0.0.0:2379,http://{host}:2379")
-    await services.serve_ipv6(config, 2379, must_not_serve)
+    assert not extended(config, 2379).tasks
 
 
 async def test_host_without_ipv6_gets_a_warning(monkeypatch):
@@ -79,6 +106,6 @@ async def test_host_without_ipv6_gets_a_warning(monkeypatch):
 
     warnings = []
     monkeypatch.setattr(socket, "create_server", create_server)
-    monkeypatch.setattr(services.log, "warn", lambda message, **fields: warnings.append(message))
-    await services.serve_ipv6(advertising("[fd00::5]"), 2379, must_not_serve)
+    monkeypatch.setattr(ipv6.log, "warn", lambda message, **fields: warnings.append(message))
+    await asyncio.gather(*extended(advertising("[fd00::5]"), 2379).tasks)
     assert warnings == ["port serves only IPv4"]
