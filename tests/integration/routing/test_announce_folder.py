@@ -73,6 +73,7 @@ async def test_an_invalid_file_is_a_problem_in_the_status_until_it_is_repaired(e
     assert sum("started sleep" in line for line in announcer.lines) == 1
 
     assert await announcer.stop() == 0
+    assert not any("invalid-service-files" in line for line in announcer.lines)
     await env.kvctl("restarted", "announce", "folder", str(tmp_path))
     assert await until(problems) == [problem]
     (tmp_path / "a.yaml").write_text(valid)

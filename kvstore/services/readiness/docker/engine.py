@@ -353,12 +353,15 @@ class Engine:
         return {name: veths[key] for name, (key, _, _) in endpoints.items() if key in veths}
 
 
-def _outage_rank(entry: Mapping[str, Any]) -> tuple[bool, bool, bool, int]:
+def _outage_rank(entry: Mapping[str, Any]) -> tuple[bool, bool, bool, int, int]:
     """Returns a sort key for a listed container that has exited. The likeliest and newest outage sorts last."""
     found = re.match(r"Exited \((-?\d+)\)", entry.get("Status") or "")
     status = int(found[1]) if found else None  # A container that could never start has no status.
     is_server = not exclusion({"Config": {"Labels": entry.get("Labels")}, "HostConfig": {}})
-    return is_server, status not in (None, *STOP_STATUSES), status != 0, entry.get("Created") or 0
+    # The list gives the time of the exit only in words, such as "3 weeks ago".
+    units = ("year", "month", "week", "day", "hour", "minute", "second")
+    recency = next((rank for rank, unit in enumerate(units) if unit in (entry.get("Status") or "")), 0)
+    return is_server, status not in (None, *STOP_STATUSES), status != 0, recency, entry.get("Created") or 0
 
 
 def _endpoints(document: Mapping[str, Any]) -> dict[str, tuple[str, str, str]]:

@@ -175,7 +175,7 @@ class Record:
                     run = Run() if Fact.STREAM_INTERRUPTED in self.facts else replace(run, listening=None)
                 # Podman has no `oom` event. Until a run has ended, even Docker's flag may describe the previous run.
                 has_ended = run.is_exit_pending or event.phase in (Phase.EXITED, Phase.RESTARTING)
-                is_new = self.is_described and not container.is_oom_killed
+                is_new = not container.is_oom_killed if self.is_described else event.exit_code == 137
                 if event.is_oom_killed and has_ended and (is_new or not event.keeps_oom_flag):
                     run = replace(run, has_oom_kill=True)
                 facts, knowledge = self.facts & ~Fact.STALE, Knowledge.CONFIRMED

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kvstore.services.readiness import console
 from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.announcer_pool import announcing_many
 from kvstore.services.readiness.files.service_file import InvalidServiceFile
@@ -36,12 +37,14 @@ class _File:
     seen: Signature | None = None  # the file's signature at the last scan
     read: Signature | None = None  # the file's signature when it was last read
     plans: Sequence[Plan] = ()  # from the last valid version of the file
-    problem: str = ""
-    line: int = 0  # the line of the problem, if it has one
+    problem: str = ""  # "PATH: TEXT" or "PATH:LINE: TEXT"
 
 
 async def run(folder: ServiceFolder, make_client: Callable[[], Client]) -> int:
     """Runs until a signal requests a shutdown, then withdraws all instances and stops the commands that it started."""
+    for handler in logging.getLogger().handlers:
+        # The file's error is logged already, and an announcer that is limited to its own services is always denied.
+        handler.addFilter(lambda _: not console.subject.get().startswith(f"{INVALID_FILES}/"))
     async with announcing_many(make_client) as (pool, shutdown):
 
         def scan(*, at_once: bool = True) -> None:
@@ -94,20 +97,13 @@ class ServiceFolder:
 
     def failure_plans(self) -> dict[bytes, Plan]:
         """Returns a failed instance for each invalid file. It omits the error's text, which may quote a secret."""
-        plans = {}
-        for name, file in self._files.items():
-            if file.problem:
-                host, path = (
-                    socket.gethostname(),
-                    os.fsencode(self.path.absolute() / name).decode(errors="replace"),
-                )
-                place = f"{path}:{file.line}" if file.line else path
-                answer = f"{place} cannot be loaded; see the log of `kvctl announce folder`"
-                instance_id = f"{default_id(host).lstrip('._:-') or 'host'}-{zlib.crc32(place.encode()):08x}"
-                instance = Instance(
-                    INVALID_FILES, instance_id, NO_ADDRESS, state=State.FAILED, host=host, answer=answer
-                )
-                plans[instance.key] = Plan(instance, check="")
+        plans, host = {}, socket.gethostname()
+        for problem in filter(None, (file.problem for file in self._files.values())):
+            place = problem.partition(": ")[0].encode(errors="replace")  # A file's name may not be UTF-8.
+            answer = f"{place.decode()} cannot be loaded; see the log of `kvctl announce folder`"
+            name = default_id(f"{host}-{zlib.crc32(place):08x}").lstrip("._:-")
+            instance = Instance(INVALID_FILES, name, NO_ADDRESS, state=State.FAILED, host=host, answer=answer)
+            plans[instance.key] = Plan(instance, check="")
         return plans
 
     def _reload_if_changed(self, path: Path, file: _File, *, at_once: bool) -> None:
@@ -121,11 +117,11 @@ class ServiceFolder:
         file.seen = signature
         if signature == file.read or not is_settled:
             return
-        file.read, file.problem, file.line = signature, "", 0
+        file.read, file.problem = signature, ""
         try:
             file.plans = self._read(path)
         except InvalidServiceFile as error:
-            file.problem, file.line = f"{path}:{error.line}: {error.text}", error.line
+            file.problem = f"{path}:{error.line}: {error.text}"
         except OSError as error:
             file.problem = f"{path}: {_reason(error)}"
         except Exception as error:  # one bad file must not affect the other services

@@ -122,6 +122,15 @@ def test_the_run_after_an_oom_kill_is_not_blamed_on_memory(logged, is_podman, st
     assert "memory" not in str(host.status(RouteTable(), host.settle()))
 
 
+def test_podman_reports_an_oom_kill_that_precedes_the_first_inspection(logged):
+    host = serving(is_podman=True)
+    host.engine.start(document("b", id="b"))
+    host.engine.containers["b"]["State"]["OOMKilled"] = True
+    host.engine.exit("b", 137)
+    host.settle()
+    assert ["memory" in text for _, text in logged()] == [True]
+
+
 def test_docker_reports_a_second_oom_kill_even_if_its_event_is_lost(logged):
     host = serving()
     host.engine.containers["a"]["State"]["OOMKilled"] = True

@@ -87,6 +87,12 @@ async def test_a_crash_is_found_behind_newer_containers_without_inspecting_them_
         await until(lambda: host.running() == {"site"})
 
 
+def test_a_recent_exit_outranks_those_of_newer_containers():
+    ages = ["2 years", "3 months", "5 weeks", "2 days", "About an hour", "4 minutes", "Less than a second"]
+    entries = [{"Status": f"Exited (1) {age} ago", "Created": -rank} for rank, age in enumerate(ages)]
+    assert sorted(entries, key=engine_module._outage_rank) == entries
+
+
 @pytest.mark.parametrize("is_watched", [False, True])
 async def test_the_latest_of_many_crashes_are_shown(is_watched):
     host = Host()
