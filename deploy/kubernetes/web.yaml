@@ -20,7 +20,10 @@ spec:
         - name: server
           image: kvstore:latest # replace with your image
           imagePullPolicy: IfNotPresent
-          args: [python, -m, http.server, --bind=$(POD_IP), "8000"]
+          args: # listen on all addresses, in the pod's family
+            - sh
+            - -c
+            - 'case $POD_IP in *:*) all=:: ;; *) all=0.0.0.0 ;; esac; exec python -m http.server --bind=$all 8000'
           env:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}

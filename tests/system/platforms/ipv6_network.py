@@ -90,7 +90,7 @@ def chart(network):
             wait_for(passes, f"the {probe} of {host.name}", TIMEOUT_S)
 
     web, proxy = hosts.Host("web", "fd77::10"), hosts.Host("proxy", "fd77::11")
-    programs = {"kvctl": KVCTL, "python": [sys.executable]}
+    programs = {"kvctl": KVCTL, "sh": ["env", f"PATH={Path(sys.executable).parent}:{os.defpath}", "sh"]}
     for name, container in containers((DEPLOY / "kubernetes/web.yaml").read_text()).items():
         host = proxy if name == "proxy" else web
         variables = pod_variables(container, host.name, host.address)
