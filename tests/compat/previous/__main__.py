@@ -19,7 +19,7 @@ from tests.compat.previous import histories, old_tests, programs
 from tests.compat.previous.builds import ROOT, install
 from tests.support.programs import argument_parser
 
-LAST_RELEASE = "a7f2c0cd"
+LAST_RELEASE = "70925d2f"
 PARTS = {"tests": old_tests, "programs": programs, "histories": histories, "costs": costs}
 INTENDED = tomllib.loads(Path(__file__).with_name("intended.toml").read_text())
 

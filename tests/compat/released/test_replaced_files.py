@@ -34,7 +34,8 @@ def test_the_entry_points_of_child_processes_remain(module):
 
 @pytest.mark.deep  # needs the git history
 @pytest.mark.parametrize(
-    "release", ["86b229e5", "59827af6", "83926786", "040c5237", "02b32844", "60ddc0de", "a7f2c0cd"]
+    "release",
+    ["86b229e5", "59827af6", "83926786", "040c5237", "02b32844", "60ddc0de", "a7f2c0cd", "70925d2f"],
 )
 def test_lazy_imports_work_with_the_new_files(release, tmp_path):
     tree, (port, peer_port) = tmp_path / "installed", free_ports(2)

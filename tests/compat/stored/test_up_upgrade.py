@@ -18,7 +18,13 @@ from tests.compat.stored.up_hosts import UpHost, join, write_until
 from tools.launcher.hosts import OWN_NAMESPACES, make_bridge, require_namespaces
 from tools.launcher.waiting import wait_for
 
-RELEASES = {"040c5237": "0.3.0", "02b32844": "0.4.0", "60ddc0de": "0.5.0", "a7f2c0cd": "0.6.0"}
+RELEASES = {
+    "040c5237": "0.3.0",
+    "02b32844": "0.4.0",
+    "60ddc0de": "0.5.0",
+    "a7f2c0cd": "0.6.0",
+    "70925d2f": "0.7.0",
+}
 
 
 @pytest.mark.deep
