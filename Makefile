@@ -25,7 +25,7 @@ ALL_CORES := -n $(WORKERS) --dist worksteal
 WAITING_TESTS := -n $(shell expr 2 \* $$(nproc)) --dist worksteal
 
 VERIFY := simulation members bugs crash archive differential generated cluster operations conformance takeover abuse routing availability python console compiled previous speed containers packages platforms minimal current
-.PHONY: chaos help venv conda-programs compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel test-availability test-unprivileged coverage verify $(VERIFY:%=verify-%) programs bench \
+.PHONY: chaos help venv conda-programs compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel test-availability test-unprivileged test-deep coverage verify $(VERIFY:%=verify-%) programs bench \
 	ready-to-routed clean
 
 # $(call describe,TITLE,TARGETS) prints the comments that follow ## in the targets' rules.
@@ -36,7 +36,7 @@ help:
 	@echo
 	$(call describe,Develop,venv conda-programs fix docs proto site simulator sim clean)
 	@echo
-	$(call describe,Other tests,test-install test-wheel test-availability test-unprivileged coverage)
+	$(call describe,Other tests,test-install test-wheel test-availability test-unprivileged test-deep coverage)
 	@echo
 	$(call describe,Long checks,verify $(VERIFY:%=verify-%) chaos programs versions)
 	@echo
@@ -136,6 +136,8 @@ release: $(LIGHT) $(ACTIONLINT)/.got $(UV)/.got ## build and test all release fi
 		echo "CPython $$version is not on this machine. PYTHONS=\"3.11 3.12\" makes wheels for those alone"; exit 1; }; done
 	@$(if $(NO_IMAGE),,docker info >/dev/null || { echo "The image needs a Docker engine. NO_IMAGE=1 skips it"; exit 1; })
 	$(MAKE) verify-previous AREAS= PARTS= CANDIDATE=
+	$(MAKE) verify-availability ROWS= RELEASE= RECORD=
+	$(MAKE) test-deep TESTS=
 	rm -rf $(ARTIFACTS) build/source
 	mkdir -p $(ARTIFACTS) build/source
 	git archive HEAD | tar -x -C build/source
@@ -201,6 +203,11 @@ test: $(STAMP)   ## run the unit tests, the main path of each feature and a shor
 
 test-unprivileged: $(STAMP) ## run the unit tests as an ordinary user, even if root calls make; TESTS=… selects some
 	$(BIN)/python -m tests.system.as_user pytest -m "unprivileged and not deep" $(ALL_CORES) $(or $(TESTS),tests/unit)
+
+# A release must not depend on the nightly workflow, which is the only other place where all of these tests run.
+test-deep: export REQUIRE_ALL := 1
+test-deep: $(STAMP) $(CONDA) site ## run the tests marked `deep`, except those of container engines; needs root; TESTS=… selects some
+	$(PYTEST) -m deep -n 2 --dist loadfile --timeout 1800 $(or $(TESTS),tests)
 
 # Measuring slows programs down and adds imports, which fails some tests. Those failures do not stop the report.
 coverage: $(STAMP) ## report the branch coverage of CI's tests by package, including child processes; TESTS=… selects some

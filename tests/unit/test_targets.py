@@ -193,3 +193,10 @@ def test_the_help_lists_every_described_target_once_and_a_newcomers_first():
     described = re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
     assert listed[:4] == ["demo", "quick", "test", "check"]
     assert sorted(listed) == sorted(described)
+
+
+def test_a_release_runs_the_comparison_the_availability_table_and_the_deep_tests():
+    recipe = (ROOT / "Makefile").read_text().partition("\nrelease:")[2].partition("\n\n")[0]
+    targets = set(re.findall(r"\$\(MAKE\) ([\w-]+)", recipe))
+    assert {"verify-previous", "verify-availability", "test-deep"} <= targets
+    assert " -m deep " in subprocess.check_output(["make", "--dry-run", "test-deep"], cwd=ROOT, text=True)
