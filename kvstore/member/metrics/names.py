@@ -160,7 +160,7 @@ gauge kvstore_certificate_expiration_timestamp_seconds{side,kind,file} Unix time
 gauge kvstore_database_replaced_time_seconds =machine.replaced_at Unix time at which this member last replaced a
   corrupt database, or 0 if it never has.
 gauge kvstore_held_instances Number of announced instances that this member, as the leader, keeps beyond their TTL
-  because many hosts are silent or reconnecting.
+  during an expiry hold, because many hosts are silent or reconnecting.
 gauge kvstore_hosts{condition} Number of hosts in a managed cluster, by condition (ok, absent, rejected,
   outdated or failing).
 gauge kvstore_quota_limit{prefix,limit} Configured quota of a key prefix, by limit (bytes, keys or qps).

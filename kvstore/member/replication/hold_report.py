@@ -57,9 +57,15 @@ class HoldReport:
     def _log(self, count: int) -> None:
         if count and self._held_since == math.inf:
             self._held_since = self._now()
-            log.warn("holding overdue instances, because many hosts are silent or reconnecting", count=count)
+            log.warn(
+                "expiry hold: holding overdue instances, because many hosts are silent or reconnecting",
+                count=count,
+            )
         elif not count and self._held_since < math.inf:
-            log.info("stopped holding overdue instances", after=f"{self._now() - self._held_since:.1f}s")
+            log.info(
+                "expiry hold: stopped holding overdue instances",
+                after=f"{self._now() - self._held_since:.1f}s",
+            )
             self._held_since = math.inf
 
     def noticed(self, from_id: int, payload: bytes) -> None:

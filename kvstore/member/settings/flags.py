@@ -243,7 +243,7 @@ SECTIONS: dict[str, dict[str, Flag]] = {
             "60s",
             parse_duration,
             "how long an announced instance may outlive its TTL while most hosts are silent or many are reconnecting; "
-            "0 disables holds",
+            "0 disables the expiry hold",
         ),
         "auto-compaction-mode": Flag(
             "periodic",

@@ -56,7 +56,7 @@ class LeaseRegistration:
         """The error that currently keeps the instance from being stored, if any."""
         return self._backoff.error
 
-    def hold(self, instance: Instance | None) -> None:
+    def want(self, instance: Instance | None) -> None:
         """Sets the instance to register, or None to withdraw it."""
         self._wanted_instance = instance
         self._changed.set()

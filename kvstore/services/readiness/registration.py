@@ -141,7 +141,7 @@ class Registration:
             self._submitted_at = asyncio.get_running_loop().time()
             instance = at_host(instance, self._host or LOOPBACK)
         self._submitted_instance = instance
-        self._backend.hold(instance)
+        self._backend.want(instance)
         if instance is not None:  # warn last, so as not to delay the announcement
             self._warn_of_loopback(instance)
 
@@ -184,7 +184,7 @@ class Registration:
             await self._backend.run()
         except Unimplemented:
             self._backend = LeaseRegistration(self._client, self._terms)
-            self._backend.hold(self._submitted_instance)
+            self._backend.want(self._submitted_instance)
             await self._backend.run()
 
     def _on_stored(self, lease_id: int, instance: Instance | None) -> None:

@@ -77,7 +77,7 @@ class StreamRegistration:
         """The error that currently keeps the wanted instance from being stored, if any."""
         return self._backoff.error if self._machine.wanted is not None else None
 
-    def hold(self, instance: Instance | None) -> None:
+    def want(self, instance: Instance | None) -> None:
         """Sets the instance to register, or None to withdraw it. If the stream is idle, the request is sent
         immediately, because waking the task would take half a millisecond on a busy event loop."""
         self._send(self._machine.want(instance))
@@ -269,7 +269,7 @@ class StreamRegistration:
         return None
 
     async def _wait_for_name(self, timeout_s: float | None) -> None:
-        """Waits until the name is free, hold() is called, or the timeout expires."""
+        """Waits until the name is free, want() is called, or the timeout expires."""
         self._wanted_changed.clear()
         waits: list[asyncio.Task[Any]] = [asyncio.create_task(self._wanted_changed.wait())]
         if (wanted := self._machine.wanted) is not None:

@@ -69,6 +69,9 @@ def test_console_shows_services_and_members_while_the_leader_dies():
 
         announce(cluster, "cart", "10.0.0.6:8080")
         browser.see("2 of 3 instances ready in 2 services")
+        flapping = Instance("cart", "one", "10.0.0.7:8080", state=State.FAILED, held_until_ms=2**42)
+        cluster.members[0].calls.put(flapping.key, encode(flapping))
+        browser.see("one flapping")
 
         browser.click("web", ".services-list")
         browser.until("document.querySelector('.services-instances h2').textContent === 'web'")

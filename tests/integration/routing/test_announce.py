@@ -227,7 +227,7 @@ async def test_with_a_lease_each_change_of_state_takes_one_transaction(env, monk
         registration = LeaseRegistration(client, terms)
         registration_task = asyncio.create_task(registration.run())
         for state in (State.STARTING, State.READY, State.FAILED, State.READY):
-            registration.hold(desired_instance := replace(instance, state=state))
+            registration.want(desired_instance := replace(instance, state=state))
             await until(
                 lambda desired_instance=desired_instance: registration.announced == desired_instance,
                 f"the state {state}",

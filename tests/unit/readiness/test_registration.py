@@ -62,7 +62,7 @@ async def test_instance_stays_announced_while_a_login_waits_for_20_s(monkeypatch
                 60_000, 60_000, False, AsyncMock(), lambda lease_id, _: leases.append(lease_id), Mock()
             )
             registration = StreamRegistration(client, terms)
-            registration.hold(instance)
+            registration.want(instance)
             task = asyncio.create_task(registration.run())
             await until(lambda: leases, "the announcement after the first login")
             (before,) = (await client.get(instance.key)).kvs

@@ -94,9 +94,10 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
     from kvstore.services.readiness.files.service_file import COMMAND_FIELDS, InvalidServiceFile
 
     flags = {
-        option.opts[0].removeprefix("--"): option
+        name.removeprefix("--"): option
         for option in announce.params
         if isinstance(option, click.Option) and not option.hidden
+        for name in option.opts
     }
     arguments = []
     for field, setting in service.settings.items():
@@ -122,7 +123,8 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
         name = missing.param.opts[0].removeprefix("--") if missing.param else "unknown"
         raise InvalidServiceFile(service.line, f"missing required field '{name}'") from None
     except click.UsageError as error:
-        flag_name = error.param.opts[0] if isinstance(error, click.BadParameter) and error.param else ""
+        names = error.param.opts if isinstance(error, click.BadParameter) and error.param else [""]
+        flag_name = next((name for name in names if name.removeprefix("--") in service.settings), names[0])
         raise _field_error(service, flag_name, error.message) from None
     except InvalidCheck as error:
         raise _field_error(service, "check", str(error)) from None

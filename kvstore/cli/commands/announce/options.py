@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 MIN_TTL_MS = 500  # the store rejects a shorter TTL
 JITTER = 0.1  # as a fraction of the check interval
-MAX_HOLD_S = 300.0  # the longest flap damping period (--hold)
+MAX_HOLD_S = 300.0  # the longest flap damping period (--flap-hold)
 
 
 def options_with_defaults(*, interval: str, timeout: str) -> Callable[[Any], Any]:
@@ -53,12 +53,12 @@ def options_with_defaults(*, interval: str, timeout: str) -> Callable[[Any], Any
             "--flips",
             click.IntRange(0),
             5,
-            "Flap damping: take the instance out of service for --hold if it fails more than this many times within "
-            "--flip-window, as long as another instance can serve; 0: off.",
+            "Flap damping: take the instance out of service for --flap-hold if it fails more than this many times "
+            "within --flip-window, as long as another instance can serve; 0: off.",
         ),
         duration("--flip-window", "60s", "Time window for --flips."),
         duration(
-            "--hold",
+            "--flap-hold --hold",
             "5s",
             "Initial flap damping period. It doubles with each further failure, up to 5m. A flapping last "
             "instance stays in service until it has failed for this long.",
@@ -83,8 +83,8 @@ def plan_fields(options: dict[str, Any]) -> dict[str, Any]:
         jitter=JITTER,
         max_flips=options["flips"],
         flip_window_s=options["flip_window"],
-        hold_s=options["hold"],
-        max_hold_s=max(MAX_HOLD_S, options["hold"]),
+        hold_s=options["flap_hold"],
+        max_hold_s=max(MAX_HOLD_S, options["flap_hold"]),
     )
     return {
         "policy": policy,

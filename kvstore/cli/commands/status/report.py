@@ -155,8 +155,8 @@ def _hold_warnings(count: int) -> list[str]:
         return []
     instances = "1 overdue instance" if count == 1 else f"{count} overdue instances"
     return [
-        f"the store is keeping {instances} for up to --max-expiry-hold, because many hosts are silent or reconnecting; "
-        "some instances that are shown as ready may be down"
+        f"an expiry hold is keeping {instances} for up to --max-expiry-hold, because many hosts are silent or "
+        "reconnecting; some instances that are shown as ready may be down"
     ]
 
 

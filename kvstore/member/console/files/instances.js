@@ -15,7 +15,7 @@ export const STATES = {
   starting: "info",
   draining: "warn",
   stopping: "warn",
-  held: "bad",
+  flapping: "bad",
   failed: "bad",
   unreadable: "bad",
   unknown: "bad",
@@ -185,10 +185,10 @@ function unreadable(one, value) {
   return "";
 }
 
-/** Returns the instance with its effective state: a drain overrides ready, and a flapping instance is held. */
+/** Returns the instance with its effective state: a drain overrides ready, and flap damping overrides failed. */
 function settled(one) {
   let state = one.reported;
-  if (state === "failed" && one.heldUntil > Date.now()) state = "held";
+  if (state === "failed" && one.heldUntil > Date.now()) state = "flapping";
   if (state === "ready" && one.drained) state = "draining";
   return { ...one, state };
 }

@@ -11,7 +11,7 @@ const certifying = await import("./certificates.js").catch(() => null);
 
 const ALL = "*"; // the URL segment that selects the instances of all services
 const PAST = 5000; // revisions that are searched for changes when the page is opened
-const ORDER = ["unreadable", "unknown", "failed", "held", "starting", "draining", "stopping", "absent", "ready", "gone"];
+const ORDER = "unreadable unknown failed flapping starting draining stopping absent ready gone".split(" ");
 const FILTERS = { all: "All", unready: "Not ready", drained: "Draining" };
 const DRAINS = { "until I end it": 0, "for 10 minutes": 600, "for 1 hour": 3600, "for 1 day": 86400 };
 // The last instance stays ready with these results. They are part of the stored format, and a copy of STORED_ANSWERS in

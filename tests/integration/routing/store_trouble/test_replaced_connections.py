@@ -82,7 +82,7 @@ async def announcer(endpoints, instance):
         registration = StreamRegistration(
             client, Terms(1000 * TTL_S, 100, False, AsyncMock(), Mock(), Mock())
         )
-        registration.hold(instance)
+        registration.want(instance)
         task = asyncio.create_task(registration.run())
         try:
             await until(lambda: registration.announced, "the announcement")
@@ -170,8 +170,8 @@ async def delay_an_announcement(balancer, registration, instance, newer_weight):
     old_stream = registration._stream
     await until(lambda: registration._machine.state is State.HELD, "the end of a renewal")
     balancer.stall()
-    registration.hold(replace(instance, weight=2))
-    registration.hold(newer_weight and replace(instance, weight=newer_weight))
+    registration.want(replace(instance, weight=2))
+    registration.want(newer_weight and replace(instance, weight=newer_weight))
     while registration._stream in (None, old_stream):  # noqa: ASYNC110 - until() would miss the moment
         await asyncio.sleep(0)
 
@@ -205,7 +205,7 @@ async def test_a_withdrawal_leaves_a_frozen_member(cluster, instance):
         revoke = registration._revoke = AsyncMock(wraps=registration._revoke)
         frozen.pause()
         try:
-            registration.hold(None)
+            registration.want(None)
             await until(lambda: revoke.called, "the revocation at the other member", timeout_s=TTL_S)
         finally:
             frozen.resume()
@@ -216,8 +216,8 @@ async def test_an_announcement_at_a_frozen_member_never_overwrites_a_newer_one(c
     async with announcer([frozen.endpoint, cluster.leader().endpoint], instance) as registration:
         frozen.pause()
         try:
-            registration.hold(replace(instance, weight=2))
-            registration.hold(newer := replace(instance, weight=3))
+            registration.want(replace(instance, weight=2))
+            registration.want(newer := replace(instance, weight=3))
             await until(lambda: registration.announced == newer, "the announcement at the other member")
         finally:
             frozen.resume()

@@ -55,7 +55,7 @@ async def announced(network, grace_ms=3000):
     async with Client(network.endpoints, shuffle=False, timeout_s=600) as client:
         on_lease = Mock()
         registration = StreamRegistration(client, Terms(3000, grace_ms, True, AsyncMock(), on_lease, Mock()))
-        registration.hold(INSTANCE)
+        registration.want(INSTANCE)
         task = asyncio.create_task(registration.run())
         try:
             await until(lambda: on_lease.called, "the announcement")
@@ -105,7 +105,7 @@ async def test_many_late_renewals_do_not_exceed_the_limit_on_control_frames(netw
 async def test_the_lease_is_renewed_while_a_change_waits_at_a_silent_member(network):
     async with announced(network) as (client, registration, _):
         network.silent, network.delivered = network.endpoints[:2], []
-        registration.hold(replace(INSTANCE, weight=7))
+        registration.want(replace(INSTANCE, weight=7))
         await until(lambda: len(network.delivered) > 7, "renewals for longer than the TTL")
         assert (await client.get(INSTANCE.key)).kvs
 
