@@ -86,7 +86,7 @@ class Upstream:
 
     Watches and lease renewals are shared only among applications that send the same token, so that the cluster checks
     each user's permissions. Other RPCs use the connection `default`, with the application's token in the metadata. The
-    proxy's own requests use the connection `own`.
+    proxy's own requests use the connection `proxy_client`.
     """
 
     def __init__(self, make_client: Callable[[str | None], Client]) -> None:
