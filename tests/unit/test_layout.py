@@ -98,14 +98,15 @@ ALLOWED = {
 }
 # Modules that own a clock, a thread, a socket or a disk: the pure cores must not import them.
 IMPURE = {"asyncio", "time", "os", "socket", "ssl", "threading", "subprocess", "select", "uuid", "secrets"}
-# A module declares that it is pure in its docstring. raft/ is pure as a whole.
+# A module declares in its docstring that it is pure or performs no I/O. raft/ is pure as a whole.
+PURITY_CLAIM = re.compile(r"\bPure\b|\b(?:[Nn]o|without)\s+I/O")
 PURE = [
     "raft",
     *(
         str(path.relative_to(ROOT))
         for directory in ("kvstore", "benchmarks")
         for path in sorted((ROOT / directory).rglob("*.py"))
-        if re.search(r"\bPure\b", (re.match(r'(?s)""".*?"""', path.read_text()) or [""])[0])
+        if PURITY_CLAIM.search((re.match(r'(?s)""".*?"""', path.read_text()) or [""])[0])
     ),
 ]
 
