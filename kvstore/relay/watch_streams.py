@@ -20,7 +20,7 @@ from kvstore.relay.watch_source import PROGRESS_TIMEOUT_S
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
 
 CHECK_INTERVAL_S: Final = 1.0  # between checks for idle and disconnected sources
-# The limit for one stream's waiting requests. A client may resume all its watches together.
+# The limit for one stream's waiting requests. A client may resume 100,000 watches with 100-byte keys together.
 QUEUE_BYTES_MAX: Final = 64 << 20
 _REQUEST_OVERHEAD_BYTES: Final = 512  # approximate memory of a decoded request, without its keys
 PROGRESS_ATTEMPTS: Final = 10
