@@ -51,7 +51,9 @@ jobs:
           path: build/arm64
       - run: git config --global --add safe.directory "$PWD"
       - run: make release VERSION="${GITHUB_REF_NAME#v}" WHEELS="$(echo build/arm64/*.whl)"
-      - run: gh release create "$GITHUB_REF_NAME" --notes-file CHANGELOG.md dist/kvstore-*/*
+      - name: notes # only this release's section of the changelog
+        run: awk -v version="${GITHUB_REF_NAME#v}" '/^## / { inside = ($2 == version); next } inside' CHANGELOG.md >build/notes.md
+      - run: gh release create "$GITHUB_REF_NAME" --notes-file build/notes.md dist/kvstore-*/*
         env:
           GH_TOKEN: ${{ github.token }}
       - run: |

@@ -48,7 +48,7 @@ def test_a_difference_is_intended_only_up_to_its_release(monkeypatch):
     assert report([("listed/a", ""), ("other", "")], "040c5237") == 1
 
 
-def test_every_intended_difference_has_a_row_in_the_upgrade_guide():
-    rows = [line for line in (ROOT / "CHANGELOG.md").read_text().splitlines() if line.startswith("|")]
+def test_every_intended_difference_quotes_the_changelog():
+    text = "".join((ROOT / page).read_text() for page in ("CHANGELOG.md", "CHANGELOG-OLDER.md"))
     quotations = [quotation for listed in INTENDED.values() for quotation in listed]
-    assert [quotation for quotation in quotations if not any(quotation in row for row in rows)] == []
+    assert [quotation for quotation in quotations if quotation not in text] == []
