@@ -3,9 +3,11 @@
 import ast
 import re
 import shlex
+import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 
 from kvstore.member.settings.flags import ALIASES
 from kvstore.relay.command import FLAGS
@@ -115,6 +117,30 @@ def test_the_readme_leads_to_an_index_of_every_page():
     assert "](docs/README.md)" in (ROOT / "README.md").read_text()
     listed = {INDEX.parent / link for link in re.findall(r"\]\(([^)\s#]+\.md)", INDEX.read_text())}
     assert set(MANUAL_PAGES) - listed == set()
+
+
+@pytest.mark.parametrize(
+    "file",
+    [
+        "pyproject.toml",
+        "tools/site/zensical.toml",
+        "deploy/debian/build",
+        "deploy/helm/kvstore/Chart.yaml",
+        "kvstore/member/settings/help.py",
+    ],
+)
+def test_the_description_is_the_first_sentence_of_the_readme(file):
+    sentence = re.search(r"^kvstore .*?\.", (ROOT / "README.md").read_text(), re.MULTILINE)[0]
+    assert sentence in " ".join((ROOT / file).read_text().split())
+
+
+def test_a_release_publishes_only_its_own_section_of_the_changelog(tmp_path):
+    steps = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())["jobs"]["release"]["steps"]
+    (command,) = [step["run"] for step in steps if step.get("name") == "notes"]
+    (tmp_path / "build").mkdir()
+    (tmp_path / "CHANGELOG.md").write_text("## 1.2.10\nlater\n## 1.2.1\nnew\n### Fixed\n## 1.2.0\nold\n")
+    subprocess.run(["sh", "-c", f"GITHUB_REF_NAME=v1.2.1; {command}"], cwd=tmp_path, check=True)
+    assert (tmp_path / "build/notes.md").read_text() == "new\n### Fixed\n"
 
 
 def test_every_flag_exists():

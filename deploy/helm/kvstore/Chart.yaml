@@ -1,6 +1,6 @@
 apiVersion: v2
 name: kvstore
-description: A replicated key-value store that speaks etcd's v3 protocol
+description: kvstore routes traffic to your containers as soon as they are ready, on one host or on hundreds.
 type: application
 version: 0.8.0
 appVersion: 0.8.0
