@@ -64,7 +64,7 @@ CASES = {
     "defrag": Case("the database file after a compaction and a defrag", defrag.measure, COMPILED_ONLY),
     "compaction": Case("the slowest put during a compaction", compaction.measure, COMPILED_ONLY),
     "restore": Case("from a backup of 1 GiB to a serving member", restore.measure, COMPILED_ONLY),
-    "client": Case("gets, locks and ranges of three Python clients", client.measure, BOTH),
+    "client": Case("gets, locks and ranges of three Python clients", client.measure, COMPILED_ONLY),
     "fairness": Case("how each kind of large request delays other clients", fairness.measure, UNPUBLISHED),
     "archive": Case("puts with and without an archive", archive.measure, UNPUBLISHED),
 }

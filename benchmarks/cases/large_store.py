@@ -11,11 +11,12 @@ from benchmarks.cases.cpu import cpu_s
 from benchmarks.cases.memory import memory_of
 from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import RANGE, fill, pipeline
+from benchmarks.reports import sections
 from benchmarks.reports.figures import Figure
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, SnapshotRequest
 from tools.launcher.process import Program
 
-GROUP = "Memory and large stores"
+GROUP = sections.MEMORY
 SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
 TIMEOUT_S = 600.0
 PUTS_PER_TXN = 10
@@ -48,7 +49,7 @@ async def measure(bench):
     return [
         Figure(GROUP, "memory of an idle member", "MiB", idle),
         Figure(GROUP, "memory with a million keys", "MiB", filled, at_least=0.7),
-        Figure(GROUP, "peak memory while they are written", "MiB", peak),
+        Figure(GROUP, "peak memory while writing a million keys", "MiB", peak),
         Figure(GROUP, "ranges of 1,000 keys, all different", "/s", dict(ranges)),
         Figure(GROUP, "startup with 1 GB", "s", dict(restart_s), at_least=0.5),
         Figure(GROUP, "saving a snapshot of 1 GB", "s", dict(snapshot_s)),

@@ -8,6 +8,8 @@ from statistics import median
 KVSTORE, ETCD = "kvstore", "etcd"
 NEAR_ZERO = 0.05
 """A peer's value below this, in the unit of its row, has too few digits to divide by."""
+EQUAL_WITHIN = 0.1
+"""A ratio that differs from 1 by at most this much is reported as equal, because runs vary by as much."""
 
 
 @dataclass(frozen=True)
@@ -85,6 +87,29 @@ class Figure:
         verdict = ", inconclusive" if float(lowest) <= 1 <= float(highest) else ""
         return f"{_times(self.ratio)} x ({lowest}–{highest}{verdict})"
 
+    def comparison(self, *, with_range: bool = True) -> str:
+        """Returns how kvstore compares with its peer, such as "2.6 times faster (2.5–2.7)", or "" without a ratio."""
+        if self.ratio is None:
+            return ""
+        if abs(self.ratio - 1) <= EQUAL_WITHIN:
+            return "equal"
+        is_higher = self.ratio > 1
+        if self.unit in ("/s", "s", "ms") and "CPU time" not in self.name:
+            word = "faster" if is_higher == self.more_is_better else "slower"
+        else:
+            word = "more" if is_higher else "less"
+        if self.of(self.peer) < NEAR_ZERO or not self.ratio:
+            return word
+        exponent = 1 if is_higher else -1  # The factor is always above 1, and the word gives its direction.
+        notes = []
+        if self.spread is not None and all(self.spread):
+            lowest, highest = map(_factor, sorted(ratio**exponent for ratio in self.spread))
+            if with_range and lowest != highest:
+                notes.append(f"{lowest}–{highest}")
+            if float(lowest) <= 1:  # the verdict must agree with the rounded range
+                notes.append("inconclusive")
+        return f"{_factor(self.ratio**exponent)} times {word}" + (f" ({', '.join(notes)})" if notes else "")
+
     def target_text(self):
         sign = "≥" if self.more_is_better else "≤"
         if self.limit is not None:
@@ -99,6 +124,10 @@ class Figure:
 
 def _times(ratio):
     return f"{ratio:.2f}" if ratio >= 0.01 else f"{ratio:.3f}"
+
+
+def _factor(factor: float) -> str:
+    return f"{factor:.1f}" if factor < 9.95 else f"{factor:.0f}"
 
 
 def percentile(values, fraction):

@@ -2,6 +2,8 @@
 
 The page is written only if every case has succeeded. A resumed run reuses the finished cases without checking their
 age, so resume only with the same build and host.
+
+`python -m benchmarks.reports.publication` writes the page again from the recorded results, and measures nothing.
 """
 
 import datetime
@@ -11,12 +13,15 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Mapping, Sequence
 from html import escape
 from pathlib import Path
+from typing import Any
 
 from benchmarks.harness.place import HTTP_URLS_FLAG, has_http_urls_flag
 from benchmarks.reports.figures import KVSTORE, Figure
 from benchmarks.reports.report import COMPILED, SERVERS, UNCOMPILED, machine
+from benchmarks.reports.sections import EMULATED, HEADLINE, MEMORY, ONE_HOST, ROUTED
 from kvstore.version import VERSION
 
 PAGE = Path("docs/explanation/performance.md")
@@ -25,6 +30,31 @@ CHART = Path("docs/measurements/ready-to-routed.svg")
 PARTS = Path("build/benchmark-run")
 BEGIN, END = "<!-- figures: begin -->", "<!-- figures: end -->"
 CHARTED = "ready to first response: "
+HEADER = (f"| Workload | {' | '.join(SERVERS)} | Result (range) | Uncompiled |", "|---" * 5 + "|")
+FIRST_ROWS = {
+    (ROUTED, "ready to first response: built-in proxy"): "ready to first response: built-in proxy",
+    (
+        ROUTED,
+        "docker run to first HTTPS response of a new site",
+    ): "docker run to a new site's first HTTPS response",
+    (HEADLINE, "built-in proxy, HTTPS, small responses"): "built-in proxy, HTTPS, small responses",
+    (HEADLINE, "built-in proxy, HTTPS, a new connection per request (resumed TLS session)"): (
+        "built-in proxy, HTTPS, a new connection per request (resumed TLS session)"
+    ),
+    (ONE_HOST, "puts, 32 clients"): "puts, 32 clients, three members on one host",
+    (ONE_HOST, "linearizable gets, 8 connections with 32 in flight each"): (
+        "linearizable gets, 8 connections with 32 in flight each, three members on one host"
+    ),
+    (EMULATED, "median put latency, one client"): "median put latency, one client, emulated hosts 1 ms apart",
+    (
+        EMULATED,
+        "next write after the leader is killed",
+    ): "next write after the leader is killed, emulated hosts",
+    (MEMORY, "memory of an idle member"): "memory of an idle member",
+    (MEMORY, "memory with a million keys"): "memory with a million keys",
+}
+"""The label of each row of the first table, by its group and name. The rows cover what most deployments depend on
+(routing, the proxy, writes, reads, failover and memory), regardless of which product wins."""
 
 
 def publish(builds_by_case, etcd, turns, resume):
@@ -50,18 +80,16 @@ def publish(builds_by_case, etcd, turns, resume):
             f"nothing was published, because of {', '.join(failed)}; continue with --resume", file=sys.stderr
         )
         return 1
-    method = describe_method(etcd)
-    record = {"method": method} | {
+    record = {"method": describe_method(etcd)} | {
         build: [figure.to_json() for figure in figures[build]] for build in figures
     }
     RECORD.write_text(json.dumps(record, ensure_ascii=False).replace('{"group"', '\n{"group"') + "\n")
-    rewrite(PAGE, f"{table(figures[COMPILED], figures[UNCOMPILED])}\n\n{method}")
-    CHART.write_text(chart([figure for figure in figures[COMPILED] if figure.name.startswith(CHARTED)]))
+    write_page(record)
     return 0
 
 
 def describe_method(etcd):
-    """Returns the text below the table, which names the date, the versions and the host."""
+    """Returns the text above the tables, which names the date, the versions and the host."""
     version = subprocess.check_output([etcd, "--version"], text=True).split()[2]
     method = f"Measured on {datetime.date.today()} with kvstore {VERSION} and etcd {version}, on {machine()}."
     if not has_http_urls_flag(etcd):
@@ -69,22 +97,43 @@ def describe_method(etcd):
     return method
 
 
-def table(compiled, uncompiled):
+def write_page(record: Mapping[str, Any]) -> None:
+    """Writes the tables and the chart of a recorded run."""
+    rewrite(PAGE, results(record))
+    figures = [Figure(**fields) for fields in record[COMPILED]]
+    CHART.write_text(chart([figure for figure in figures if figure.name.startswith(CHARTED)]))
+
+
+def results(record: Mapping[str, Any]) -> str:
+    """Returns the method and the two tables of a recorded run. Raises KeyError if one of FIRST_ROWS is missing."""
+    compiled, uncompiled = (
+        {(fields["group"], fields["name"]): Figure(**fields) for fields in record[build]}
+        for build in (COMPILED, UNCOMPILED)
+    )
+    first = [row(label, compiled[key], uncompiled.get(key)) for key, label in FIRST_ROWS.items()]
+    others = [figure for key, figure in compiled.items() if key not in FIRST_ROWS]
+    parts = record["method"], "\n".join([*HEADER, *first]), "## Other workloads", table(others, uncompiled)
+    return "\n\n".join(parts)
+
+
+def table(figures: Sequence[Figure], uncompiled: Mapping[tuple[str, str], Figure]) -> str:
     """Returns the Markdown table of the figures that have a ratio, with the groups in the order of their first rows."""
-    other_ratios = {(figure.group, figure.name): figure.ratio_text() for figure in uncompiled}
-    lines = [f"| Workload | {' | '.join(SERVERS)} | Ratio (range) | Ratio, uncompiled |", "|---" * 5 + "|"]
-    for group in dict.fromkeys(figure.group for figure in compiled):
+    lines = [*HEADER]
+    for group in dict.fromkeys(figure.group for figure in figures):
         lines.append(f"| **{group}** | | | | |")
-        for figure in compiled:
+        for figure in figures:
             if figure.group == group and figure.ratio is not None:
-                cells = (
-                    figure.name,
-                    *figure.cells(),
-                    figure.ratio_text(),
-                    other_ratios.get((group, figure.name), ""),
-                )
-                lines.append(f"| {' | '.join(cells)} |")
+                lines.append(row(figure.name, figure, uncompiled.get((group, figure.name))))
     return "\n".join(lines)
+
+
+def row(label: str, figure: Figure, uncompiled: Figure | None) -> str:
+    """Returns one row of a table. The Python client is never compiled, so it has only one result."""
+    if uncompiled is None or figure.name.startswith("Python client"):
+        second_result = ""
+    else:
+        second_result = uncompiled.comparison(with_range=False)
+    return f"| {' | '.join((label, *figure.cells(), figure.comparison(), second_result))} |"
 
 
 def chart(figures):
@@ -116,3 +165,7 @@ def rewrite(page, content):
     if (match := re.search(f"{BEGIN}.*{END}", text, re.DOTALL)) is None:
         raise ValueError(f"{page} has no {BEGIN} … {END}")
     page.write_text(f"{text[: match.start()]}{BEGIN}\n{content}\n{END}{text[match.end() :]}")
+
+
+if __name__ == "__main__":
+    write_page(json.loads(RECORD.read_text()))

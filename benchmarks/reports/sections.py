@@ -1,5 +1,7 @@
 """The titles of the sections into which a report groups its figures."""
 
+ROUTED = "Ready to routed"
+MEMORY = "Memory and large stores"
 HEADLINE = "Real workloads"
 MAINTENANCE = "Large values and maintenance"
 WATCHES = "Watches during a deployment and after a restart"

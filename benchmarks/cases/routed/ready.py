@@ -21,12 +21,13 @@ from statistics import median
 
 from benchmarks.cases.routed import proxies
 from benchmarks.cases.routed.testbed import LineProcess
+from benchmarks.reports import sections
 from benchmarks.reports.figures import Figure
 from kvstore.services.readiness.console import parse_line
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Program, ProgramFailed, Programs
 
-GROUP = "Ready to routed"
+GROUP = sections.ROUTED
 SERVICE, HOST = "shop", "shop.example"
 WARM_UP_ROUNDS = 2
 PROXIES = {

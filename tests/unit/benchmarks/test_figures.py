@@ -1,6 +1,7 @@
 """Figures of the benchmarks: medians, ratios to etcd, limits and tables."""
 
 import json
+import re
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -48,19 +49,62 @@ def test_an_absolute_target_does_not_depend_on_the_peer():
     assert replace(figure, limit=15).reached is False
     assert replace(THROUGHPUT, at_least=None, limit=35).reached is False
     assert Figure(**figure.to_json()) == figure
-    assert "CPU time" not in publication.table([figure], [])
+    assert "CPU time" not in publication.table([figure], {})
 
 
 def test_the_table_shows_both_builds_and_keeps_a_group_together():
     other = Figure("proxy", "rate", "/s", {"Caddy": [1200], "kvstore": [3000]})
     uncompiled = replace(THROUGHPUT, values={"kvstore": [10, 20], "etcd": [10, 10]})
-    assert publication.table([THROUGHPUT, other, LATENCY], [uncompiled]).splitlines()[2:] == [
+    assert publication.table([THROUGHPUT, other, LATENCY], {("put", "rate"): uncompiled}).splitlines()[
+        2:
+    ] == [
         "| **put** | | | | |",
-        "| rate | 30.00/s | 10.00/s | 3.00 x (2.00–3.00) | 1.50 x (1.00–2.00, inconclusive) |",
-        "| latency | 2.00 ms | 4.00 ms | 0.50 x (0.25–0.75) |  |",
+        "| rate | 30.00/s | 10.00/s | 3.0 times faster (2.0–3.0) | 1.5 times faster (inconclusive) |",
+        "| latency | 2.00 ms | 4.00 ms | 2.0 times faster (1.3–4.0) |  |",
         "| **proxy** | | | | |",
-        "| rate | 3,000/s | Caddy: 1,200/s | 2.50 x |  |",
+        "| rate | 3,000/s | Caddy: 1,200/s | 2.5 times faster |  |",
     ]
+
+
+@pytest.mark.parametrize(
+    ("name", "unit", "ours", "expected"),
+    [
+        ("puts", "/s", [20, 30], "2.5 times faster (2.0–3.0)"),
+        ("puts", "/s", [4, 6], "2.0 times slower (1.7–2.5)"),
+        ("latency", "ms", [4, 6], "2.0 times faster (1.7–2.5)"),
+        ("startup", "s", [8, 22], "1.5 times slower (0.8–2.2, inconclusive)"),
+        ("startup", "s", [4, 12], "1.2 times faster (0.8–2.5, inconclusive)"),
+        ("watches: CPU time", "ms", [0.4, 0.6], "20 times less (17–25)"),
+        ("memory", "MiB", [30, 30], "3.0 times more"),
+        ("memory", "MiB", [0, 0], "less"),
+        ("puts", "/s", [10.9, 10.9], "equal"),
+        ("puts", "/s", [9.1, 9.1], "equal"),
+        ("puts", "/s", [8.9, 8.9], "1.1 times slower"),
+    ],
+)
+def test_a_comparison_names_its_direction(name, unit, ours, expected):
+    assert Figure("group", name, unit, {"kvstore": ours, "etcd": [10, 10]}).comparison() == expected
+
+
+def test_a_comparison_with_a_value_near_zero_has_no_factor():
+    assert Figure("group", "idle CPU", "%", {"kvstore": [2], "Traefik": [0.001]}).comparison() == "more"
+
+
+def test_the_python_client_has_one_result():
+    figure = replace(THROUGHPUT, name="Python client, gets")
+    assert publication.row("gets", figure, figure).endswith("| 3.0 times faster (2.0–3.0) |  |")
+
+
+def test_ten_rows_come_first_and_no_row_is_lost():
+    record = json.loads((ROOT / publication.RECORD).read_text())
+    record["method"] = "Measured with kvstore 0.0.1."
+    method, first, _, others = publication.results(record).split("\n\n")
+    assert method == record["method"]
+    first_rows = first.splitlines()[2:]
+    rows = first_rows + [line for line in others.splitlines()[2:] if not line.startswith("| **")]
+    assert len(first_rows) == 10
+    assert len(rows) == sum(Figure(**fields).ratio is not None for fields in record["compiled"])
+    assert all(re.search("faster|slower|less|more|equal", row.split("|")[4]) for row in rows)
 
 
 @pytest.mark.parametrize(("flag", "has_caveat"), [("--listen-client-http-urls", False), ("", True)])
@@ -91,7 +135,7 @@ def test_the_page_shows_the_recorded_run():
     compiled, uncompiled = (
         [Figure(**figure) for figure in record[build]] for build in ("compiled", "uncompiled")
     )
-    assert publication.table(compiled, uncompiled) in (ROOT / publication.PAGE).read_text()
+    assert publication.results(record) in (ROOT / publication.PAGE).read_text()
     for figure in compiled + uncompiled:
         # A figure with an absolute target has no ratio if the peer's value is 0.
         assert figure.spread or (figure.limit is not None and len(figure.values["kvstore"]) > 1), figure.name
