@@ -122,7 +122,7 @@ def _counted(runs, names):
 
 def _simulation(runs):
     shown = {"seeds": "schedules", "events": "events", "leaderships": "leaderships"}
-    return f"{_counted(runs, shown)}, {_total(runs)['simulated_s'] / YEAR_S:.2f} simulated cluster-years"
+    return f"{_counted(runs, shown)}, {_total(runs)['simulated_s'] / 3600:,.0f} simulated cluster-hours"
 
 
 def _long_life(runs):
