@@ -39,6 +39,7 @@ from kvstore.backup.live_leases import KeptLeases
 from kvstore.backup.live_successor import verify_successor
 from kvstore.backup.migration_stores import (
     IN_FLIGHT_REVISIONS_MAX,
+    RETRY_PAUSE_S,
     Change,
     MigrationFailed,
     MigrationStore,
@@ -58,7 +59,6 @@ FLUSH_CHANGES = 2000
 FLUSH_BYTES = 8 << 20
 ATTEMPTS = 3  # for the whole migration without progress, and for each write
 DIFFERENCES_SHOWN = 10
-RETRY_PAUSE_S = 0.25
 CAUGHT_UP_S, CATCH_UP_ROUNDS = 0.1, 10  # limits for catching up before the source becomes read-only
 STOP_POLL_S = 0.25  # how often to check for a request to stop
 

@@ -18,7 +18,7 @@ from functools import partial
 
 from google.protobuf.wrappers_pb2 import BytesValue
 
-from kvstore.backup.migration_stores import MigrationFailed, MigrationStore, gathered
+from kvstore.backup.migration_stores import RETRY_PAUSE_S, MigrationFailed, MigrationStore, gathered
 from kvstore.client import Client
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 from kvstore.client.errors import ClientError, InvalidAuthToken, Unimplemented, Unreachable
@@ -29,7 +29,6 @@ from kvstore.rpc import Status
 
 WAIT_S = 30.0
 """The time in seconds to wait for a successor that is still starting, or for a file that is still being written."""
-RETRY_PAUSE_S = 0.25
 
 log = logging.getLogger(__name__)
 SUCCESSOR = Method("/kvstore.Cluster/Successor", BytesValue, BytesValue)

@@ -35,6 +35,7 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 
 Item = TypeVar("Item")
 
+RETRY_PAUSE_S = 0.25  # between two attempts at a store that has failed
 MAX_PAGE_KEYS = 20_000
 MAX_TXN_OPS = 128  # etcd's default limit
 MAX_TXN_BYTES = 5 << 18  # a little below etcd's 1.5 MiB; a single larger pair is sent alone

@@ -12,6 +12,7 @@ from itertools import groupby
 from typing import NoReturn
 
 from kvstore.backup.migration_stores import (
+    RETRY_PAUSE_S,
     Change,
     MigrationFailed,
     MigrationStore,
@@ -22,7 +23,6 @@ from kvstore.client import Client
 from kvstore.client.errors import ClientError, Compacted, LeaseNotFound, may_pass
 from kvstore.client.requests import prefix_end
 
-RETRY_PAUSE_S = 0.25
 EXPIRED = "the copies have expired at the destination"
 
 
