@@ -1,4 +1,6 @@
-"""An etcd-compatible coordination store. Applications use kvstore.client, kvstore.discovery and kvstore.testing."""
+"""kvstore routes traffic to your containers as soon as they are ready, on one host or on hundreds.
+
+Applications use kvstore.client, kvstore.discovery and kvstore.testing."""
 
 import sys
 
