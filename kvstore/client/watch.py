@@ -236,7 +236,12 @@ class Watch(ProcessBound):
             self._stream = await self._open()
         stream = self._stream
         response = await stream.read(self._read_timeout_s())
-        if response.created and not response.canceled and self._state.seen_revision:
+        if (
+            response.created
+            and not response.canceled
+            and self._state.seen_revision
+            and response.HasField("header")
+        ):
             await self._check_store(header(response.header))
         if self._state.starts_too_late(response):
             await self._drop_stream()

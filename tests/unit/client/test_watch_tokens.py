@@ -29,8 +29,7 @@ class Etcd:
         if token >= self.valid_from:
             self.valid_from = token + 1
             event = Event(kv=KeyValue(key=b"k", mod_revision=token + 10))
-            header = pb.ResponseHeader(revision=token + 9)
-            replies = [pb.WatchResponse(header=header, created=True), pb.WatchResponse(events=[event])]
+            replies = [pb.WatchResponse(created=True), pb.WatchResponse(events=[event])]
         peer.head(stream)
         for reply in replies:
             peer.message(stream, reply.SerializeToString())
