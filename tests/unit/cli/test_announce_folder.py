@@ -78,7 +78,7 @@ def test_the_flap_hold_has_two_names_as_a_field_and_as_a_flag(name):
         ("command: a\nenvironment:\n  A: !secret", "5: environment: entry 1: the value is missing"),
         ("command: a\nenvironment:\n  A: #secret", "5: environment: entry 1: the value is missing"),
         ('command: a\nenvironment:\n  A: "secret\\0"', "5: environment: entry 1: the value is missing"),
-        ("hold: 0s", "flip window and flap hold must be greater than 0"),
+        ("hold: 0s", "flip window and hold must be greater than 0"),
         ("hold: soon", "3: hold: "),
         ("flap-hold: soon", "3: flap-hold: "),
     ],

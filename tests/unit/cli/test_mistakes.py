@@ -19,8 +19,8 @@ MISTAKES = {
         "h:80 --traefik Host(`w`) --protocol tcp": "works only with --protocol http, https, h2c, not with 'tcp'",
         "h:80 --traefik-entrypoint web": "--traefik-entrypoint needs --traefik RULE",
         "h:80 --traefik Host(`w`) --traefik-entrypoint a/b": "traefik-entrypoint: 'a/b' is not a name",
-        "h:80 --hold 0s": "flap hold must be greater than 0",
-        "h:80 --flap-hold 0s": "flap hold must be greater than 0",
+        "h:80 --hold 0s": "hold must be greater than 0",
+        "h:80 --flap-hold 0s": "hold must be greater than 0",
         "h:80 --interval 0s": "intervals must be greater than 0",
     },
     "announce": {

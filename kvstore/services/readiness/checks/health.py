@@ -54,8 +54,8 @@ class CheckPolicy:
             raise ValueError("jitter must be at least 0 and less than 1")
         if self.max_flips < 0 or self.flip_window_s <= 0 or not 0 < self.hold_s <= self.max_hold_s:
             raise ValueError(
-                "flips must be at least 0, flip window and flap hold must be greater than 0, "
-                f"and flap hold must be at most {self.max_hold_s:g} s"
+                "flips must be at least 0, flip window and hold must be greater than 0, "
+                f"and hold must be at most {self.max_hold_s:g} s"
             )
 
     def detection_s(self, timeout_s: float) -> float:
