@@ -81,6 +81,8 @@ def test_the_flap_hold_has_two_names_as_a_field_and_as_a_flag(name):
         ("hold: 0s", "flip window and hold must be greater than 0"),
         ("hold: soon", "3: hold: "),
         ("flap-hold: soon", "3: flap-hold: "),
+        ("flap-hold: 8s\nhold: 9s", "4: hold: duplicate key; flap-hold is the same field"),
+        ("hold: soon\nflap-hold: 8s", "3: hold: duplicate key; flap-hold is the same field"),
     ],
 )
 def test_mistakes(line, mistake, tmp_path, capsys):

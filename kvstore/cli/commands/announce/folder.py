@@ -108,6 +108,9 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
             raise InvalidServiceFile(setting.line, f"{field}: unknown field{hint}")
         if len(setting.values) != 1 and not flags[flag].multiple:
             raise InvalidServiceFile(setting.line, f"{field}: expected a single value")
+        main_name = flags[flag].opts[0].removeprefix("--")
+        if flag != main_name and main_name in service.settings:
+            raise InvalidServiceFile(setting.line, f"{field}: duplicate key; {main_name} is the same field")
         arguments += [f"--{flag}={value}" for value in setting.values]
     try:
         context = announce.make_context(
