@@ -41,8 +41,8 @@ NOT_RUN = {
 INSTALL = "python3 -m venv .venv && . .venv/bin/activate && KVSTORE_COMPILE=0 pip install .\n"
 _PORT = re.compile(r"(?:127\.0\.0\.[\w$]+|localhost|\[::1?\]|0\.0\.0\.0|--address |--listen )[:@](\d{4,5})\b")
 _END_OF_BLOCK = "=== next block ==="
-# A background proxy may print its address at any time, and the IDs of containers and networks are random.
-_NOT_SHOWN = re.compile(r"^(listening on .*|[0-9a-f]{64})\n", re.MULTILINE)
+# A background proxy may print its addresses at any time, and the IDs of containers and networks are random.
+_NOT_SHOWN = re.compile(r"^((?:listening|status|HTTPS) on .*|[0-9a-f]{64})\n", re.MULTILINE)
 _COMMAND = re.compile(
     r"(?:^|[|;&(]) *(?:(?:if|then|until|while|do|!|\w+=\w*) +)*([\w-]+)(?=\s)", re.MULTILINE
 )
