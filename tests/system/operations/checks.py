@@ -11,6 +11,7 @@ The first two must hold at every moment. The others must hold once the cluster h
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -150,12 +151,20 @@ def conditions_are_true(model: Model, listed: Mapping[int, Listed]) -> None:
 
 def status_is_true(model: Model, host: int, exit_status: int, output: str) -> None:
     is_ok = model.is_ok(host)
-    if is_ok and exit_status != 0:
+    if is_ok and exit_status != 0 and not _reports_only_slow_members(model, output):
         raise WrongStatus(f"`kvctl status` fails on host{host}, although everything works:\n{output}")
     if is_ok is False and exit_status != 1:
         fault = "the store is full" if model.is_full else "the archive fails"
         fault = fault if model.has_quorum else "there is no quorum"
         raise WrongStatus(f"`kvctl status` exits with {exit_status} on host{host}, although {fault}")
+
+
+def _reports_only_slow_members(model: Model, output: str) -> bool:
+    """Returns whether the status has problems, and each says that a slow member is behind. That member may also have
+    caught up, so the problem is not required."""
+    problems = re.findall(r"^problem: (.*)", output, re.MULTILINE)
+    lags = [rf"the member host{host} is \d+ s behind the others" for host in model.slow]
+    return bool(problems) and all(any(re.match(lag, problem) for lag in lags) for problem in problems)
 
 
 def _names(hosts: Iterable[int]) -> str:

@@ -107,6 +107,17 @@ def test_a_wrong_exit_status_is_detected(model, exit_status):
         checks.status_is_true(model, 1, 1 - exit_status, "")
 
 
+def test_the_status_may_fail_only_for_the_lag_of_a_slow_member():
+    one_slow = replace(HEALTHY, slow=frozenset({2}))
+    lag = "problem: the member host2 is 70 s behind the others; check its disk\n"
+    checks.status_is_true(one_slow, 1, 1, lag)
+    for output in ("", lag.replace("host2", "host3"), lag + "problem: the proxy is stopped\n"):
+        with pytest.raises(WrongStatus):
+            checks.status_is_true(one_slow, 1, 1, output)
+    with pytest.raises(WrongStatus):
+        checks.status_is_true(HEALTHY, 1, 1, lag)
+
+
 @pytest.mark.parametrize("violation", [TwoClusters, LostWrite])
 def test_waiting_does_not_excuse_a_second_cluster_or_a_lost_write(violation):
     pending = [violation("for a moment")]
