@@ -22,7 +22,6 @@ letters, digits and `*._~-/`, and therefore cannot break out of a quoted string 
 from __future__ import annotations
 
 import re
-import unicodedata
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
@@ -137,7 +136,7 @@ def _is_punycode(encoded: str) -> bool:
         label = encoded.encode().decode("punycode")
     except UnicodeError:
         return False
-    has_control_or_surrogate = any(unicodedata.category(character) in ("Cc", "Cs") for character in label)
+    has_control_or_surrogate = re.search(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]", label)
     return label.encode("punycode").decode() == encoded and not has_control_or_surrogate
 
 
