@@ -16,6 +16,8 @@ $(COMPILED)/.built wheel release versions: export PATH := $(CURDIR)/$(UV)/bin:$(
 MEASURED := $(STAMP) $(if $(PURE),,$(COMPILED)/.built)
 # Hundreds of members and clients are started by the tests: each would compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
+# Compose would prefer the release's VERSION to the one in the tutorial's .env file.
+unexport VERSION
 # Tests spend a third of their time waiting for subprocesses, so there is one more worker than cores.
 WORKERS := $(shell expr $$(nproc) + 1)
 RUN := tools/with-tmpdir $(BIN)/python

@@ -200,3 +200,12 @@ def test_a_release_runs_the_comparison_the_availability_table_and_the_deep_tests
     targets = set(re.findall(r"\$\(MAKE\) ([\w-]+)", recipe))
     assert {"verify-previous", "verify-availability", "test-deep"} <= targets
     assert " -m deep " in subprocess.check_output(["make", "--dry-run", "test-deep"], cwd=ROOT, text=True)
+
+
+def test_the_version_of_a_release_reaches_nested_targets_but_not_their_programs(tmp_path):
+    probes = tmp_path / "probes.mk"
+    probes.write_text(
+        f"outer: ; @$(MAKE) -f Makefile -f {probes} inner\ninner: ; @echo $(VERSION) $${{VERSION-unset}}\n"
+    )
+    command = ["make", "--no-print-directory", "-f", "Makefile", "-f", probes, "outer", "VERSION=1.2.3"]
+    assert subprocess.check_output(command, cwd=ROOT, text=True) == "1.2.3 unset\n"
