@@ -207,10 +207,9 @@ test-unprivileged: $(STAMP) ## run the unit tests as an ordinary user, even if r
 	$(BIN)/python -m tests.system.as_user pytest -m "unprivileged and not deep" $(ALL_CORES) $(or $(TESTS),tests/unit)
 
 # A release must not depend on the nightly workflow, which is the only other place where all of these tests run.
-# They wait longer than the slow tests, so each core has three workers.
 test-deep: export REQUIRE_ALL := 1
 test-deep: $(STAMP) $(CONDA) site ## run the tests marked `deep`, except those of container engines; needs root (50 minutes); TESTS=… selects some
-	$(PYTEST) -m deep -n $(shell expr 3 \* $$(nproc)) --dist worksteal --timeout 1800 $(or $(TESTS),tests)
+	$(PYTEST) -m deep $(WAITING_TESTS) --timeout 1800 $(or $(TESTS),tests)
 
 # Measuring slows programs down and adds imports, which fails some tests. Those failures do not stop the report.
 coverage: $(STAMP) ## report the branch coverage of CI's tests by package, including child processes; TESTS=… selects some
