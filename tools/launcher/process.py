@@ -90,7 +90,7 @@ class Process:
     def pause(self) -> None:
         """Sends SIGSTOP, and waits until the process has stopped."""
         self.signal(signal.SIGSTOP)
-        wait_for(lambda: _thread_states(self.pid) == {"T"}, f"{self.name} to stop")
+        wait_for(lambda: thread_states(self.pid) == {"T"}, f"{self.name} to stop")
 
     def resume(self) -> None:
         self.signal(signal.SIGCONT)
@@ -154,7 +154,7 @@ class Process:
         return self.process
 
 
-def _thread_states(pid: int) -> set[str]:
+def thread_states(pid: int) -> set[str]:
     """Returns the states of a process's threads, as the letters of proc(5)."""
     states = set()
     for path in Path(f"/proc/{pid}/task").glob("*/stat"):

@@ -9,6 +9,7 @@ import re
 import shlex
 import signal
 import subprocess
+import sys
 from contextlib import contextmanager
 
 import pytest
@@ -18,10 +19,14 @@ from tests.support.fixtures.cli_examples import EXAMPLES, LONG_RUNNING
 from tests.support.fixtures.cli_options import COMMANDS
 from tests.support.programs import run_kvctl
 from tools.launcher.cluster import running_cluster
-from tools.launcher.programs import KVCTL, clean_environment
+from tools.launcher.process import thread_states
+from tools.launcher.programs import clean_environment
+from tools.launcher.waiting import wait_for
 
+KVCTL = (sys.executable, "-m", "kvstore.cli")
+"""The entry point of the installed kvctl. Unlike kvstore.cli.main, it handles Ctrl-C during its imports."""
 RUNS_FOR_S = 2.5
-"""A command that is still running after this time is interrupted."""
+"""A command that is still running after this time is interrupted as soon as it is idle."""
 UNREACHABLE_ADDRESS = "127.0.0.1:1"
 INVOCATIONS = {
     **EXAMPLES,
@@ -136,8 +141,10 @@ def exit_problem(name, flags, situation, directory):
             out, err = process.communicate(b"\n\n\n" if name == "txn" else b"p\np\n", timeout=RUNS_FOR_S)
             is_silent = process.returncode and not (err or out) and situation != "closed pipe"
         except subprocess.TimeoutExpired:
-            process.send_signal(signal.SIGINT)
             try:
+                # A command that waits for a CPU or the disk of a busy host has not reached what is tested yet.
+                wait_for(lambda: thread_states(process.pid).isdisjoint("RD"), f"{name} to be idle")
+                process.send_signal(signal.SIGINT)
                 err, is_silent = process.communicate(timeout=30)[1], False
             finally:
                 process.kill()
