@@ -18,6 +18,7 @@ class FakeCall:
         self.common_name = common_name
         self.cancelled = False
         self.buffered_bytes = 0
+        self.is_backlogged = False
         self.sent = []
         self.ended = None  # the final status and message
 
@@ -26,6 +27,9 @@ class FakeCall:
 
     def when_cancelled(self, tell):
         """Does nothing, because a fake call is never cancelled."""
+
+    def keep(self, size):
+        """Does nothing, because a fake call has no connection."""
 
     def when_room(self, go_on):
         go_on()

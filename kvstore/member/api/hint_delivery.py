@@ -102,7 +102,7 @@ class _HintSink:
     def __init__(self, call: StreamCall) -> None:
         self._call = call
 
-    def ready(self, watcher: Watcher) -> bool:
+    def ready(self, watcher: Watcher, size: int) -> bool:
         return True
 
     def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:

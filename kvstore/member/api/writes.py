@@ -20,6 +20,7 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.member.api.guard import Call, Guard
+from kvstore.member.api.lease_memory import LeaseMemory
 from kvstore.member.api.long_calls import LongCalls
 from kvstore.member.api.rates import RateLimits
 from kvstore.member.api.space_alarm import SpaceAlarm
@@ -62,6 +63,7 @@ class WritePipeline:
         long_calls: LongCalls,
         prepare_deletions: PrepareDeletions,
         space_alarm: SpaceAlarm,
+        lease_memory: LeaseMemory,
         request_bytes_max: int,
     ) -> None:
         self._driver = driver
@@ -71,6 +73,7 @@ class WritePipeline:
         self._long_calls = long_calls
         self._prepare_deletions = prepare_deletions
         self._space_alarm = space_alarm
+        self._lease_memory = lease_memory
         self._request_bytes_max = request_bytes_max
         self._waiting: OrderedDict[Hashable, deque[_LargeWrite]] = OrderedDict()
         """The large writes that wait for the window, by client."""
@@ -137,7 +140,10 @@ class WritePipeline:
         identity: Identity | None = None,
         enqueue: Enqueue | None = None,
     ) -> None:
-        if cost and not self._machine.space.admit(cost):
+        leases = self._lease_memory
+        if cost and self._machine.lessor.memory_bytes > leases.bytes_max and not leases.admits(kind, payload):
+            done(errors.TooManyLeases())
+        elif cost and not self._machine.space.admit(cost):
             # Raise the alarm before responding, because a client that gets this error lists the alarms next.
             self._space_alarm.raise_if_full(partial(done, errors.NoSpace()))
         elif weight < LARGE_WEIGHT:

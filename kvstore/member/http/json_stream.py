@@ -31,6 +31,11 @@ class JsonObjects:
         self._depth = 0
         self._in_string = False
 
+    @property
+    def buffered_bytes(self) -> int:
+        """The size of the incomplete object."""
+        return len(self._buffer)
+
     def feed(self, data: bytes) -> list[bytes]:
         """Adds data and returns the completed objects. Raises TooLarge, or BadRequest for input that is not an
         object."""

@@ -18,6 +18,7 @@ from kvstore.member.http.checks import Checks
 from kvstore.member.http.pages import Page, PageHandler, Query, Route
 from kvstore.member.http.server import HttpServer
 from kvstore.shared.scheduler import Job
+from kvstore.transport.wire.call_metrics import CallMetrics
 from kvstore.transport.wire.server import AddTls, Server, serve
 
 if TYPE_CHECKING:
@@ -92,7 +93,12 @@ class MetricsServer:
 
     async def serve(self, sock: socket.socket, add_tls: AddTls | None) -> None:
         """Serves on a bound socket. `add_tls` is the function that adds TLS, or None for plain HTTP."""
-        self._servers.append(await serve(sock, {}, http1_factory=self._http.protocol, add_tls=add_tls))
+        call_metrics = CallMetrics(memory=self._http.memory)
+        self._servers.append(
+            await serve(
+                sock, {}, http1_factory=self._http.protocol, add_tls=add_tls, call_metrics=call_metrics
+            )
+        )
 
     async def close(self) -> None:
         for server in self._servers:

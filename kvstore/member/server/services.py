@@ -70,6 +70,8 @@ async def listen(
     # For each socket: its URLs, its gRPC methods, and its HTTP/1.1 protocol factory or None.
     listeners = [(urls, methods, None if http_urls else http.protocol) for urls in by_address(grpc_urls)]
     listeners += [(urls, {}, http.protocol) for urls in by_address(http_urls)]
+    if tls_acceptor is not None:
+        tls_acceptor.memory = call_metrics.memory
     servers = []
     for (urls, url_methods, http1_factory), sock in zip(listeners, sockets, strict=True):
         add_tls = None

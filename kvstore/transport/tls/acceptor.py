@@ -35,8 +35,9 @@ from kvstore.transport.tls.contexts import refusal
 from kvstore.transport.tls.rejection import Rejection
 from kvstore.transport.tls.reloader import CertificateReloader
 from kvstore.transport.tls.step_queue import StepQueue
-from kvstore.transport.tls.stream import TlsStream
+from kvstore.transport.tls.stream import STATE_BYTES, TlsStream
 from kvstore.transport.tls.verification import take_rejected_name
+from kvstore.transport.wire.client_memory import Account, ClientMemory
 
 HANDSHAKE_TIMEOUT_S = 10.0
 HALF_OPEN_MAX = 512
@@ -71,6 +72,7 @@ class TlsAcceptor:
         half_open_max: int = HALF_OPEN_MAX,
     ) -> None:
         self.reloader = reloader
+        self.memory = ClientMemory()  # a member replaces it with the one that has its limit
         self.handshake_timeout_s = handshake_timeout_s
         self.half_open_max = half_open_max
         self.half_open: OrderedDict[Handshake, None] = OrderedDict()
@@ -162,6 +164,7 @@ class Handshake(asyncio.Protocol):
         self._has_responded = False
         self._is_lingering = False
         self._address = ""
+        self._account = Account(acceptor.memory, self)
 
     @property
     def is_computing(self) -> bool:
@@ -180,6 +183,7 @@ class Handshake(asyncio.Protocol):
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._timer = self._loop.call_later(self._acceptor.handshake_timeout_s, self._time_out)
         self._acceptor.add(self)
+        self.report_memory()
 
     def data_received(self, data: bytes) -> None:
         if self._is_optional and not self._received_bytes and not data.startswith(_HANDSHAKE_RECORD):
@@ -187,6 +191,9 @@ class Handshake(asyncio.Protocol):
             return
         self._received.append(data)
         self._received_bytes += len(data)
+        self.report_memory()
+        if self._account.is_aborted:
+            return
         if self._received_bytes > HANDSHAKE_BYTES_MAX:
             assert self._transport is not None, "data without a connection"
             self._transport.pause_reading()  # no valid handshake is this long
@@ -213,6 +220,20 @@ class Handshake(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         self._end()
+
+    # Memory (client_memory.Holder)
+
+    def report_memory(self) -> None:
+        self._account.set_resident(STATE_BYTES if self._received_bytes else 0)
+        self._account.record(self._received_bytes, 0, self._received_bytes)
+
+    def drop_caches(self) -> None: ...
+
+    def send_queue(self) -> tuple[int, float]:
+        return 0, 0.0
+
+    def discard(self) -> None:
+        self.drop()
 
     # The handshake
 
@@ -369,6 +390,7 @@ class Handshake(asyncio.Protocol):
 
     def _end(self) -> None:
         self._acceptor.remove(self)
+        self._account.close()
         if self._pending_step is not None:
             self._pending_step.cancel()
         if self._timer is not None:

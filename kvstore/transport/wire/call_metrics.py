@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from kvstore import log
 from kvstore.rpc import Status
 from kvstore.shared.meters import REQUEST_SECONDS, Histogram, Usages
+from kvstore.transport.wire.client_memory import ClientMemory
 
 if TYPE_CHECKING:
     from kvstore.transport.wire.sender import Stream
@@ -61,6 +62,7 @@ class CallMetrics:
         exact: bool = False,
         slow_after_s: float = NEVER_S,
         usages: Usages | None = None,
+        memory: ClientMemory | None = None,
     ) -> None:
         """`clock` returns monotonic seconds, and must be the clock that the connections use. Without it, latency is not
         measured. Unary RPCs that take longer than `slow_after_s` are logged."""
@@ -75,6 +77,7 @@ class CallMetrics:
 
         self.partial_bytes = 0  # of partially received requests, across all connections
         self.queued_bytes = 0  # of responses waiting for flow control or a socket, across all connections
+        self.memory = memory or ClientMemory()
         self.usages = usages or Usages()
         self.received_bytes = 0
         self.sent_bytes = 0

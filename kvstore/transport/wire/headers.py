@@ -37,7 +37,9 @@ INVALID_VERSION: Final = "etcdserver: invalid client api version"
 FIELDS_FREE: Final = 64  # normal header blocks have fewer fields; extra fields count as control frames
 _UNCOUNTED: Final = CallCounts("", "")  # the placeholder for heads without a method
 # Larger blocks are not cached. The blocks that clients repeat are small, and a thousand large ones would waste memory.
-_CACHED_BLOCK_BYTES_MAX: Final = 4096
+CACHED_BLOCK_BYTES_MAX: Final = 4096
+_FIELD_BYTES: Final = 200
+"""The memory that a decoded header field needs in addition to its text: a tuple, two objects and a metadata entry."""
 Fields = list[tuple[bytes, bytes]]
 
 
@@ -75,6 +77,13 @@ class Head:
         self.author = b""
         self._metadata: Mapping[str, str] | None = None
 
+    def memory_bytes(self) -> int:
+        """Returns the approximate memory of the fields and of their copy in `metadata`."""
+        size = 0
+        for name, value in self.fields:
+            size += _FIELD_BYTES + 2 * (len(name) + len(value))
+        return size
+
     @property
     def metadata(self) -> Mapping[str, str]:
         """The request metadata, built on first use. As in etcd, the first value of a repeated name wins, because
@@ -97,19 +106,25 @@ class HeadReader:
         self._entries_max = limits.head_cache_entries
         self._decoder = HeaderDecoder(limits.header_list_bytes)
         self.seen: dict[bytes, Head] = {}  # the cache, by block; read-only outside this class
+        self.cached_bytes = 0  # the memory that `seen` needs
         self.decoded_bytes = 0  # bytes decoded on cache misses; the connection reads and resets this count
 
     def read(self, block: bytes) -> Head:
         head = self.seen.get(block)
         return head if head is not None else self._decode(block)
 
+    def clear_cache(self) -> None:
+        self.seen.clear()
+        self.cached_bytes = 0
+
     def _decode(self, block: bytes) -> Head:
         self.decoded_bytes += len(block)
         head = _interpret(self._decoder.decode(block), self._methods, self._call_metrics)
         if self._decoder.has_table_changed:
-            self.seen.clear()
-        elif len(self.seen) < self._entries_max and len(block) <= _CACHED_BLOCK_BYTES_MAX:
+            self.clear_cache()
+        elif len(self.seen) < self._entries_max and len(block) <= CACHED_BLOCK_BYTES_MAX:
             self.seen[block] = head
+            self.cached_bytes += len(block) + head.memory_bytes()
         return head
 
 

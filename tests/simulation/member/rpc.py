@@ -55,6 +55,9 @@ class SimulatedStream:
     deadline = None
     common_name = ""
 
+    def keep(self, size):
+        """Does nothing, because a simulated member has no memory limit."""
+
     def __init__(self, simulator, process, listener, *, read_interval_s, buffer_scale, address):
         """`listener` has the methods on_message(data, order), where `order` says when the message was sent, and
         on_end(error). `read_interval_s` is the time that the client takes per message. `buffer_scale` multiplies

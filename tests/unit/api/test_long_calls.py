@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 from kvstore.member.api.long_calls import STARTED_MAX, LongCalls
+from kvstore.transport.wire.client_memory import ClientMemory
 from tests.support.fakes import FakeCall
 from tests.support.fixtures.scheduler import SchedulerHarness, finished_jobs
 
@@ -14,7 +15,9 @@ class Calls(SchedulerHarness):
         self.machine = SimpleNamespace(
             meter=meter, keyspace=object(), scheduler=self.scheduler, memory_bytes=1 << 40
         )
-        self.calls = LongCalls(self.machine, lambda call: call.client, unsent_bytes=lambda: 0)
+        self.calls = LongCalls(
+            self.machine, lambda call: call.client, unsent_bytes=lambda: 0, client_memory=ClientMemory()
+        )
         self.unfinished = set()
 
     def call(self, client, name, steps):
@@ -71,3 +74,18 @@ def test_a_call_begins_again_when_the_state_was_replaced():
     harness.call("a", "one", 3)
     harness.machine.keyspace = object()
     assert [step for _, step in harness.finish()] == [1, 2, 3, "end"]
+
+
+def test_queued_reads_pause_while_their_client_does_not_read():
+    harness, paused, calls, done = Calls(), [], [FakeCall() for _ in range(5)], []
+    for number, call in enumerate(calls):
+        call.client, call.when_room = "client", paused.append
+        harness.calls.run_read(call, lambda number=number: harness.job(number, 50), done.append)
+    for is_backlogged, expected in [(True, [0]), (False, [0, 1, 2, 3, 4])]:
+        for call in calls:
+            call.is_backlogged = is_backlogged
+        while paused:
+            paused.pop()()
+        while harness.due:
+            done += harness.iterate()
+        assert sorted(name for name, step in done if step == 50) == expected

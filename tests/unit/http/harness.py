@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from kvstore.member.http.server import HttpServer
 from kvstore.shared.meters import HealthMeter, Usages
 from kvstore.shared.scheduler import Scheduler
+from kvstore.transport.wire.client_memory import ClientMemory
 from kvstore.transport.wire.server import serve
 
 CONFIG = {
@@ -20,13 +21,14 @@ CONFIG = {
 
 
 @asynccontextmanager
-async def http_server(methods, *routes, **settings):
+async def http_server(methods, *routes, memory=None, **settings):
     """Serves the RPC `methods` and the HTTP `routes` on a free port. Yields the server, with the port in its attribute
     `port`.
     """
     machine = SimpleNamespace(
         alarms=[],
         applied_index=5,
+        memory_bytes=128 << 20,
         reads=SimpleNamespace(range=lambda request: (1, b"")),
         cluster=SimpleNamespace(members={}),
         scheduler=Scheduler(lambda callback: asyncio.get_running_loop().call_soon(callback)),
@@ -35,6 +37,7 @@ async def http_server(methods, *routes, **settings):
     context = SimpleNamespace(config=SimpleNamespace(**CONFIG | settings), driver=driver, machine=machine)
     context.member_id, context.certificates = 9, False
     context.health, context.usages = HealthMeter(), Usages()
+    context.client_memory = memory or ClientMemory()
     server = HttpServer(context, methods)
     server.routes += routes
     sock = socket.create_server(("127.0.0.1", 0))

@@ -8,8 +8,8 @@ import json
 
 import pytest
 
+from kvstore.member.http.connection import BUFFER_BYTES_MAX
 from kvstore.member.http.pages import Page, Route
-from kvstore.member.http.server import BUFFER_BYTES_MAX
 from kvstore.pb.etcdserverpb_pb2 import PutRequest, PutResponse
 from kvstore.rpc import UnaryMethod
 from tests.unit.http.harness import http_server

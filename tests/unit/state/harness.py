@@ -244,7 +244,7 @@ class RecordingSink:
         self.batches = []
         self.compacted_at = self.too_large_at = None
 
-    def ready(self, watcher):
+    def ready(self, watcher, size):
         return self.is_ready
 
     def events(self, watcher, revision, parts, count):

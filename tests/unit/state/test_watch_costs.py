@@ -48,7 +48,7 @@ class CountingSink:
         self.responses = []
         self.event_count = 0
 
-    def ready(self, watcher):
+    def ready(self, watcher, size):
         return True
 
     def events(self, watcher, revision, parts, count):

@@ -26,7 +26,7 @@ def check(connection):
         assert streams.get(stream_id) is stream and stream.pending, (
             f"{stream_id} is blocked with nothing to send"
         )
-    assert sender._queued_bytes == queued_bytes
+    assert sender.queued_bytes == queued_bytes
     assert connection._partial_bytes == partial_bytes
     if sender.window > 0 and not sender._is_socket_full and not sender.is_over_limit:
         assert not sender._blocked, "a stream is blocked although the window and the socket have room"

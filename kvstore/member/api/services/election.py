@@ -193,7 +193,7 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
 
     # From the watch hub
 
-    def ready(self, watcher: Watcher) -> bool:
+    def ready(self, watcher: Watcher, size: int) -> bool:
         return self._call.buffered_bytes < BUFFER_BYTES_MAX
 
     def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:

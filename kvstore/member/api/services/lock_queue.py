@@ -187,7 +187,7 @@ class Waiter(KeyObserver):
 
     # From the watch hub
 
-    def ready(self, watcher: Watcher) -> bool:
+    def ready(self, watcher: Watcher, size: int) -> bool:
         return True
 
     def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:

@@ -107,8 +107,11 @@ class RangeStream(ServerStream[RangeRequest]):
                     limit if self._sent_count else min(limit or FIRST_KEYS, FIRST_KEYS),
                     bulk=not request.keys_only,
                 )
-            self._sent_count += page.count
             chunk = ranges.pairs(page.fields, keys_only=request.keys_only)
+            if not self._context.client_memory.has_room(len(chunk)):
+                self._context.client_memory.wait(len(chunk), self._call, self._continue, is_stream=True)
+                return
+            self._sent_count += page.count
             if page.next_key is None:
                 self._end(chunk, self._sent_count)
                 return

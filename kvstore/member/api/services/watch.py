@@ -26,9 +26,12 @@ from kvstore.member.state.watch.watcher import Watcher
 from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
 from kvstore.shared.meters import WatchMeter
+from kvstore.transport.wire.client_memory import SMALL_BYTES
 
 BUFFER_BYTES_MAX: Final = 4 << 20
 WATCHES_PER_STREAM_MAX: Final = 100_000
+WATCH_BYTES: Final = 1 << 10
+"""The memory of a watch, without its keys."""
 NO_ID: Final = -1
 _PROGRESS_CHECK_FRACTION: Final = 0.01
 """The time between two checks for idle watches, as a fraction of the progress notification interval."""
@@ -134,6 +137,7 @@ class Watch:
     __slots__ = (
         "_call",
         "_connection",
+        "_is_waiting",
         "_service",
         "_stream",
         "fragment",
@@ -164,11 +168,26 @@ class Watch:
         self.fragment = fragment
         self.progress_at = progress_at
         self.watcher: Watcher | None = None
+        self._is_waiting = False  # for memory
+
+    @property
+    def memory_bytes(self) -> int:
+        return WATCH_BYTES + 2 * (len(self.key) + len(self.range_end))
 
     # From the hub
 
-    def ready(self, watcher: Watcher) -> bool:
-        return self._call.buffered_bytes < BUFFER_BYTES_MAX
+    def ready(self, watcher: Watcher, size: int) -> bool:
+        if self._is_waiting or self._call.buffered_bytes >= BUFFER_BYTES_MAX:
+            return False
+        if size > SMALL_BYTES and not self._service.context.client_memory.has_room(size):
+            self._is_waiting = True
+            self._service.context.client_memory.wait(size, self._call, self._resume, is_stream=True)
+        return not self._is_waiting
+
+    def _resume(self) -> None:
+        self._is_waiting = False
+        if self.watcher is not None:
+            self._service.context.machine.hub.resume(self.watcher)
 
     def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
         service = self._service
@@ -290,8 +309,11 @@ class WatchStream:
         now = self._context.now()
         progress_at = self.service.progress_after(now) if request.progress_notify else None
         watch = Watch(self, watch_id, key, range_end, fragment=request.fragment, progress_at=progress_at)
-        self.watches[watch_id] = watch
+        self.call.keep(watch.memory_bytes)
         self._send(watch_id, revision, _CREATED)
+        if self.call.cancelled:  # to free memory
+            return
+        self.watches[watch_id] = watch
         filters = request.filters
         watch.watcher = self._hub.watch(
             key,
@@ -337,16 +359,15 @@ class WatchStream:
             self.cancel_with_reason(watch, text)
 
     def cancel_with_reason(self, watch: Watch, reason: str) -> None:
-        self.watches.pop(watch.id, None)
-        self._drop(watch)
+        self._remove(watch)
         tail = _CANCELED + _CANCEL_REASON_TAG + varint(len(reason)) + reason.encode()
         self._send(watch.id, self._context.machine.revision, tail)
 
     def _cancel(self, watch_id: int) -> None:
-        watch = self.watches.pop(watch_id, None)
+        watch = self.watches.get(watch_id)
         if watch is None:
             return
-        self._drop(watch)
+        self._remove(watch)
         self._send(watch_id, self._context.machine.revision, _CANCELED)
 
     def _progress(self) -> None:
@@ -357,8 +378,8 @@ class WatchStream:
 
     def compacted(self, watch: Watch, compact_revision: int) -> None:
         """Cancels the watch. The response has neither a revision in its header nor a reason, as in etcd."""
-        self.watches.pop(watch.id, None)
         watch.watcher = None
+        self._remove(watch)
         self._send(watch.id, 0, _CANCELED + _COMPACT_REVISION_TAG + varint(compact_revision))
 
     # From the service
@@ -374,6 +395,11 @@ class WatchStream:
     def _send(self, watch_id: int, revision: int, tail: bytes) -> None:
         id_field = _WATCH_ID_TAG + varint(watch_id) if watch_id else b""
         self.call.send(self._context.headers.encode(revision) + id_field + tail)
+
+    def _remove(self, watch: Watch) -> None:
+        if self.watches.pop(watch.id, None) is not None:
+            self.call.keep(-watch.memory_bytes)
+        self._drop(watch)
 
     def _drop(self, watch: Watch) -> None:
         if watch.watcher is not None:

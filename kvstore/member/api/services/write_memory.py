@@ -14,12 +14,10 @@ from kvstore import errors
 from kvstore.member.api.writes import WEIGHT_MAX
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.etcdserverpb_pb2 import PutRequest, TxnRequest
-from kvstore.shared.memory_budget import MIB, MemoryBudget
+from kvstore.shared.memory_budget import MemoryBudget
 
 OPERATION_BYTES: Final = 256
 """The weight of a comparison or an operation, which a request can encode in as few as five bytes."""
-OPERATIONS_PER_MIB: Final = 128
-"""The limit on the comparisons and operations of a transaction, per MiB of the member's memory."""
 
 
 def weigh_put(request: PutRequest) -> int:
@@ -36,7 +34,7 @@ def weigh_txn(machine: StateMachine, request: TxnRequest) -> int:
     while unvisited:
         txn = unvisited.pop()
         operations += len(txn.compare) + len(txn.success) + len(txn.failure)
-        if operations > OPERATIONS_PER_MIB * memory.total // MIB:
+        if operations > memory.operations:
             raise errors.TransactionTooLarge("has too many operations", memory.total)
         for ops in (txn.success, txn.failure):
             for op in ops:

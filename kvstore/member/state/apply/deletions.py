@@ -230,8 +230,7 @@ class Deletions:
                 yield
             lease = self._lessor.get(lease_id)
             if lease is not None and len(lease.keys) == count:
-                emptied_key_sets.append(lease.keys)
-                lease.keys = {}
+                emptied_key_sets.append(self._lessor.detach_all(lease))
             else:
                 some_lease_keeps_keys = True
         self._keyspace.scheduler.free(emptied_key_sets)

@@ -164,7 +164,7 @@ class CatchUp:
                 continue
             if watcher.next_revision > history.revision:
                 self._go_live(watcher)
-            elif not watcher.sink.ready(watcher):
+            elif not watcher.sink.ready(watcher, 0):
                 watcher.parked = True
             elif watcher.next_revision < history.compact_revision:
                 self._context.cancel(watcher)

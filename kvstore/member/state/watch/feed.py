@@ -192,16 +192,17 @@ class Feed:
     def _respond(self, watcher: Watcher, backlog: Backlog) -> None:
         """Sends the next response to a watcher that has events in the backlog, or removes the watcher."""
         context, sink, next_revision = self._context, watcher.sink, watcher.next_revision
-        if backlog.is_overflowing or not sink.ready(watcher):
-            self._budget.charge()
-            self.evict(watcher, backlog.events[-1][0])
-            context.fall_behind(watcher)
+        if backlog.is_overflowing:
+            self._leave_behind(watcher, backlog)
             return
         response = backlog.response
         if response is None or not response.previous_revision < next_revision <= response.first_revision:
             start = index_of(backlog.events, next_revision)
             response = Response(backlog.events, start, self._budget, joins_parts=context.joins_parts)
             backlog.response = response
+        if not sink.ready(watcher, response.size):
+            self._leave_behind(watcher, backlog)
+            return
         self._budget.charge(1, response.size)
         if not response.parts:
             context.cancel(watcher)
@@ -210,3 +211,8 @@ class Feed:
         watcher.next_revision = response.last_revision + 1
         context.delivered_count += response.count
         sink.events(watcher, response.last_revision, response.parts, response.count)
+
+    def _leave_behind(self, watcher: Watcher, backlog: Backlog) -> None:
+        self._budget.charge()
+        self.evict(watcher, backlog.events[-1][0])
+        self._context.fall_behind(watcher)

@@ -11,8 +11,8 @@ if TYPE_CHECKING:
 
 
 class Sink(Protocol):
-    def ready(self, watcher: Watcher) -> bool:
-        """Whether the sink has room. If not, the sink must call WatchHub.resume() once it has."""
+    def ready(self, watcher: Watcher, size: int) -> bool:
+        """Whether the sink has room for `size` bytes of events. If not, it must call WatchHub.resume() later."""
 
     def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
         """Delivers complete revisions up to `revision`, in order. Each item of `parts` holds complete `events` fields
