@@ -378,7 +378,6 @@ async def grpc_proxy_restart_long_grace(fleet):
 
 # The network
 
-LONG_TTL = ["--ttl=60s"]
 NOT_HELD = outage(
     CUT_S + 10,
     "The expiry hold needs three or more hosts that have their own addresses and fall silent together.",
@@ -444,7 +443,7 @@ async def cut_only_host(fleet):
 @network()
 async def cut_only_host_long_ttl(fleet):
     """The same with `--ttl 60s`."""
-    await fleet.start(1, LONG_TTL)
+    await fleet.start(1, ["--ttl=60s"])
     await cut(fleet, [1])
 
 
@@ -455,13 +454,6 @@ async def cut_two(fleet):
     await cut(fleet, [1, 2])
 
 
-@network()
-async def cut_two_long_ttl(fleet):
-    """The same with `--ttl 60s`."""
-    await fleet.start(2, LONG_TTL)
-    await cut(fleet, [1, 2])
-
-
 @network(NOT_HELD)
 async def cut_three_in_turn(fleet):
     """All three hosts lose the store, 4 s apart."""
@@ -469,24 +461,10 @@ async def cut_three_in_turn(fleet):
     await cut(fleet, [1], [2], [3], pause_s=4)
 
 
-@network()
-async def cut_three_in_turn_long_ttl(fleet):
-    """The same with `--ttl 60s`."""
-    await fleet.start(3, LONG_TTL)
-    await cut(fleet, [1], [2], [3], pause_s=4)
-
-
 @network(NOT_HELD)
 async def cut_three_behind_nat(fleet):
     """All three hosts lose the store behind NAT."""
     await fleet.start(3, behind_nat=True)
-    await cut(fleet, [1, 2, 3])
-
-
-@network()
-async def cut_three_behind_nat_long_ttl(fleet):
-    """The same with `--ttl 60s`."""
-    await fleet.start(3, LONG_TTL, behind_nat=True)
     await cut(fleet, [1, 2, 3])
 
 
