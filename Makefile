@@ -337,7 +337,7 @@ verify-abuse: $(STAMP) ## check that abusive clients cannot exhaust a member or 
 verify-routing: $(STAMP) ## test announcing and routing with every supported proxy
 	$(PYTEST) tests/integration/routing -n 2 --dist loadfile
 
-verify-availability: $(STAMP) $(if $(RELEASE),,$(INSTALLED)/.built) ## count the requests that fail in restarts and outages; needs root (15 minutes); ROWS="switch cut-*", RELEASE=COMMIT, RECORD=1
+verify-availability: $(STAMP) $(if $(RELEASE),,$(INSTALLED)/.built) ## count the requests that fail in restarts and outages; needs root (18 minutes); ROWS="switch cut-*", RELEASE=COMMIT, RECORD=1
 	$(call stamped,tests.system.availability,$(RELEASE)$(ROWS)) $(AVAILABILITY) $(if $(RELEASE),--release $(RELEASE),--wheel $(INSTALLED)/dist/*.whl) $(if $(RECORD),--record) $(ROWS:%='%')
 	$(PYTEST) tests/system/availability
 

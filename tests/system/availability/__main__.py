@@ -18,9 +18,10 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.compat.previous.builds import ROOT, Build, export
+from tests.compat.previous.builds import ROOT
 from tests.system import with_wheel
 from tests.system.availability import table
+from tests.system.availability.builds import Product, build_release
 from tests.system.availability.rows import ROWS
 from tools.launcher.hosts import OWN_NAMESPACES, require_namespaces
 from tools.launcher.programs import NO_SLOW_LEADER_TRANSFER, MissingRequirement, clean_environment
@@ -48,23 +49,10 @@ def parse_arguments():
     return arguments
 
 
-def build_release(commit):
-    """Returns the source tree and the compiled wheel of a commit."""
-    full_id = subprocess.check_output(["git", "rev-parse", "--verify", commit], cwd=ROOT, text=True).strip()
-    tree = ROOT / ".cache" / f"release-{full_id}"
-    if not any(tree.glob("dist/*.whl")):
-        print(f"Compiling {commit}, which takes a few minutes.", flush=True)
-        shutil.rmtree(tree, ignore_errors=True)
-        export(full_id, tree)
-        pip = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir=dist", "."]
-        subprocess.run(pip, cwd=tree, check=True)
-    return tree, next(tree.glob("dist/*.whl"))
-
-
 def run_row(name, product, directory):
     """Runs a row, prints its result and returns it. The row's files are kept only if the result is unexpected."""
     directory.mkdir()
-    command = [sys.executable, "-m", f"{__package__}.one_row", name, product.tree, product.bin, directory]
+    command = [sys.executable, "-m", f"{__package__}.one_row", name, *product, directory]
     # The members run with their real defaults.
     environment = {
         name: value for name, value in clean_environment().items() if name not in NO_SLOW_LEADER_TRANSFER
@@ -104,12 +92,14 @@ def main():
         return str(problem)
     names = [name for name in ROWS if any(fnmatch.fnmatch(name, one) for one in arguments.rows or ["*"])]
     tree, wheel = build_release(arguments.release) if arguments.release else (ROOT, arguments.wheel)
+    for site in {ROWS[name].site for name in names}:
+        site.prepare()
     directory = Path(tempfile.mkdtemp(prefix="rows-"))
     directory.chmod(0o755)  # `kvctl up` runs its proxy as another user.
     python = with_wheel.install(wheel, directory / "venv")
     if subprocess.run([python, "-c", with_wheel.IS_COMPILED_WHEEL], cwd=directory).returncode:
         return f"{wheel} is not a compiled wheel: `tools/install-packages build` installs the compiler"
-    product = Build(tree, python.parent)
+    product = Product(tree, wheel.resolve(), python.parent)
     with ThreadPoolExecutor(arguments.jobs) as pool:
         results = dict(zip(names, pool.map(lambda name: run_row(name, product, directory / name), names)))
     if failed := [name for name in names if table.violations(name, results[name])]:

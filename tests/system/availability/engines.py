@@ -8,7 +8,6 @@ import signal
 
 from tests.support.fixtures.docker import document
 from tests.support.fixtures.docker_engine import ChangingEngine
-from tests.system.availability.site import APPLICATION
 from tests.system.availability.visitors import APPLICATION_PORT
 from tests.system.containers.engine import running_engine
 from tests.system.containers.hosts import import_image
@@ -20,24 +19,26 @@ IMAGE = "shop"
 
 
 class Docker:
-    """A Docker engine with its default bridge. The containers use this host's Node.js."""
+    """A Docker engine with its default bridge. The containers use this host's programs."""
 
     def __init__(self, site):
         self._site = site
-        self.mounts = [f"{path}:{path}:ro" for path in ("/usr", APPLICATION, site.switches)]
+        paths = dict.fromkeys(("/usr", *site.application_paths, site.switches))
+        self.mounts = [f"{path}:{path}:ro" for path in paths]
 
-    async def start(self):
-        flags = ["--bridge=", "--bip=172.17.0.1/16", "--live-restore=false"]
-        self._engine = self._site.stack.enter_context(running_engine(flags=flags))
+    async def start(self, enter=(), flags=()):
+        """Starts dockerd after the command prefix `enter`, with additional flags."""
+        flags = ["--bridge=", "--bip=172.17.0.1/16", "--live-restore=false", *flags]
+        self._engine = self._site.stack.enter_context(running_engine(enter, flags))
         self.url, self.environment = self._engine.url, self._engine.environment
         import_image(self._engine, IMAGE, shutil.which("true"))
 
     async def docker(self, *words):
         return await asyncio.to_thread(self._engine.docker, *words)
 
-    async def run(self, name, labels):
-        options = [f"--volume={mount}" for mount in self.mounts]
-        options += [f"--label={label}={value}" for label, value in labels.items()]
+    async def run(self, name, labels, *options):
+        options += tuple(f"--volume={mount}" for mount in self.mounts)
+        options += tuple(f"--label={label}={value}" for label, value in labels.items())
         command = self._site.application(name, APPLICATION_PORT)
         await self.docker(
             "run", "-d", f"--name={name}", f"--expose={APPLICATION_PORT}", *options, IMAGE, *command

@@ -16,8 +16,9 @@ import aiohttp
 from tests.support.metrics import Scrape
 from tests.support.routing.machine import Machine, network
 from tests.support.routing.stalled_disk import stalled_disk
+from tests.system.availability.clients import SITE
 from tests.system.availability.site import Column, Site
-from tests.system.availability.visitors import APPLICATION_PORT, SITE, dns_at, proxy_at
+from tests.system.availability.visitors import APPLICATION_PORT, Visitors, dns_at, proxy_at
 from tools.launcher.cluster import READY_MESSAGE, member_flags
 from tools.launcher.programs import require_program
 from tools.launcher.waiting import until
@@ -62,9 +63,9 @@ class Fleet(Site):
         await self._start_routers()
         await self.boot(*range(1, hosts + 1))
         columns = {
-            Column.BUILTIN: proxy_at(BUILTIN_PORT),
-            Column.HAPROXY: proxy_at(HAPROXY_PORT),
-            Column.DNS: dns_at(DNS_PORT, "shop.kv.internal"),
+            Column.BUILTIN: Visitors(proxy_at(BUILTIN_PORT)),
+            Column.HAPROXY: Visitors(proxy_at(HAPROXY_PORT)),
+            Column.DNS: Visitors(dns_at(DNS_PORT, "shop.kv.internal")),
         }
         await self.start_traffic(columns, hosts)
 

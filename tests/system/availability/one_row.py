@@ -1,6 +1,6 @@
 """Runs one row, and writes its result as JSON. __main__.py starts this program in new namespaces.
 
-Usage: python -m tests.system.availability.one_row NAME TREE BIN DIRECTORY
+Usage: python -m tests.system.availability.one_row NAME TREE WHEEL BIN DIRECTORY
 """
 
 import asyncio
@@ -10,7 +10,7 @@ import sys
 import traceback
 from pathlib import Path
 
-from tests.compat.previous.builds import Build
+from tests.system.availability.builds import Product
 from tests.system.availability.rows import ROWS
 from tools.launcher.process import Programs
 
@@ -30,8 +30,8 @@ async def run(row, product, directory):
     return result
 
 
-def main(name, tree, programs, directory):
-    result = asyncio.run(run(ROWS[name], Build(Path(tree), Path(programs)), Path(directory)))
+def main(name, tree, wheel, programs, directory):
+    result = asyncio.run(run(ROWS[name], Product(Path(tree), Path(wheel), Path(programs)), Path(directory)))
     Path(directory, "result.json").write_text(json.dumps(result))
 
 

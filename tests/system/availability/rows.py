@@ -6,14 +6,19 @@ import signal
 from collections.abc import Callable
 from typing import NamedTuple
 
+from tests.compat.last_release import LAST_VERSION
+from tests.system.availability.clients import NoConnection
 from tests.system.availability.daily_work import follow_guide
 from tests.system.availability.fleet import MEMBER_PORTS, PROXIES, Fleet
+from tests.system.availability.https import ContainerizedServer, GunicornServer, HttpsServer
 from tests.system.availability.server import Server
 from tests.system.availability.site import Column
+from tests.system.availability.systemd import ReleasedHosts, SystemdHosts
 from tests.system.availability.tutorial import LOCAL, TutorialFleet, TutorialServer
-from tests.system.availability.visitors import GET_VISITORS, PAGE_S, POST_VISITORS
+from tests.system.availability.visitors import GET_VISITORS, PAGE_S, PATIENCE_S, POST_VISITORS
 
 BUILTIN, HAPROXY, DNS = Column.BUILTIN, Column.HAPROXY, Column.DNS
+PROTOCOLS = (Column.HTTPS, Column.HTTP2)
 ROUNDS = 3
 """How often an event with containers happens in its row."""
 CUT_S = 30
@@ -46,7 +51,10 @@ def row(group, site):
 
     def with_expectations(limits=None, known_faults=None):
         def register(event):
-            name, title = event.__name__.replace("_", "-"), event.__doc__.removesuffix(".")
+            name, title = (
+                event.__name__.replace("_", "-"),
+                event.__doc__.removesuffix(".").format(release=LAST_VERSION),
+            )
             ROWS[name] = Row(group, title, site, event, limits or {}, known_faults or {})
 
         return register
@@ -58,6 +66,11 @@ containers, store = row("Containers", Server), row("Store", Fleet)
 script = row("The tutorial's deployment script", TutorialServer)
 fleet_script = row("The script on three hosts", TutorialFleet)
 network, hosts = row("Network", Fleet), row("Hosts", Fleet)
+
+
+def https(site, limit=None):
+    """Returns the decorator for a row whose visitors use HTTPS and HTTP/2. Both columns have the same limit."""
+    return row("HTTPS and HTTP/2", site)(limit and dict.fromkeys(PROTOCOLS, limit))
 
 
 def exits(count):
@@ -204,6 +217,77 @@ async def health_page_hangs(server):
     (server.switches / "health-hangs").touch()
     await asyncio.sleep(15)
     await server.engine.docker("stop", await server.busiest_instance())
+
+
+# HTTPS and HTTP/2
+
+CLOSED_S = 4
+"""The seconds for which a restart in Docker may close the ports: twice the "about two seconds" of the manual."""
+CLOSED_PORTS = (
+    f"The ports close with the container, for up to {CLOSED_S} s per restart. No accepted request fails."
+)
+
+
+@https(ContainerizedServer, per_visitor(ROUNDS * round(CLOSED_S / PAGE_S), CLOSED_PORTS))
+async def restart_up_in_docker(server):
+    """`docker restart` of `kvctl up`."""
+    await server.start("web1")
+    for _ in range(ROUNDS):
+        await server.engine.restart("kvstore")
+        await server.until_up_is_ready()
+        await server.settle()
+    problems = {visit.problem for visitors in server.columns.values() for visit in visitors.visits}
+    assert problems <= {"", NoConnection.__name__}, f"requests have failed after they were sent: {problems}"
+
+
+@https(SystemdHosts)
+async def restart_up_under_systemd(site):
+    """`systemctl restart` of `kvctl up`."""
+    await site.start(1)
+    for _ in range(ROUNDS):
+        await site.hosts[0].restart_up()
+        await site.settle()
+
+
+@https(ReleasedHosts)
+async def rolling_upgrade(site):
+    """A rolling upgrade of three hosts from {release}, under systemd."""
+    await site.start(3)
+    for host in site.hosts:
+        await host.upgrade()
+        await site.until_served(3)
+
+
+async def pause(server, name, seconds):
+    await server.engine.docker("pause", name)
+    await asyncio.sleep(seconds)
+    await server.engine.docker("unpause", name)
+
+
+@https(HttpsServer)
+async def pause_only_replica(server):
+    """`docker pause` of the only replica for 5 s."""
+    await server.start("web1")
+    await pause(server, "web1", 5)
+
+
+@https(
+    HttpsServer, per_visitor(1, "A request in progress at a paused replica waits until the replica resumes.")
+)
+async def pause_one_of_three(server):
+    """`docker pause` of one of three replicas for 15 s."""
+    await server.start("web1", "web2", "web3")
+    await pause(server, await server.busiest_instance(), PATIENCE_S + 5)
+    await server.until_served(3)
+
+
+ACCEPT_QUEUE = "A POST in the accept queue of a server that stops is reset, and cannot be repeated."
+
+
+@https(GunicornServer, Limit(0, ROUNDS * POST_VISITORS, ACCEPT_QUEUE))
+async def restart_saturated_gunicorn(server):
+    """`docker restart` of gunicorn while all its sync workers are busy."""
+    await restart(server, "web1")
 
 
 # The tutorial's deployment script

@@ -1,12 +1,12 @@
 """One server with containers, on which `kvctl up` and Traefik route to the same site."""
 
 import os
-import time
 
 from kvstore.up.status import part_of, query
+from tests.system.availability.clients import SITE
 from tests.system.availability.engines import Docker, StandIn
 from tests.system.availability.site import Column, Site
-from tests.system.availability.visitors import SITE, proxy_at
+from tests.system.availability.visitors import Visitors, proxy_at
 from tools.launcher.hosts import run_shell
 from tools.launcher.programs import require_program
 from tools.launcher.waiting import until
@@ -34,10 +34,10 @@ class Server(Site):
         self.up = await self.programs.start(
             "up", [self.kvctl, "up", *flags, f"--listen=127.0.0.1:{BUILTIN_PORT}"]
         )
-        columns = {Column.BUILTIN: proxy_at(BUILTIN_PORT)}
+        columns = {Column.BUILTIN: Visitors(proxy_at(BUILTIN_PORT))}
         if isinstance(self.engine, Docker):
             await self._start_traefik()
-            columns[Column.TRAEFIK] = proxy_at(TRAEFIK_PORT)
+            columns[Column.TRAEFIK] = Visitors(proxy_at(TRAEFIK_PORT))
         await self._start_containers(containers)
         await self.up.wait_line("all parts are ready", 60)
         await self.start_traffic(columns, replicas or len(containers))
@@ -77,9 +77,3 @@ class Server(Site):
         await until(
             lambda: announcer().get("pid") != pid and announcer()["state"] == "ready", "a new announcer"
         )
-
-    async def busiest_instance(self):
-        """Returns the name of the instance to which the built-in proxy sends the most requests."""
-        visitors, since = self.columns[Column.BUILTIN], time.monotonic()
-        await until(lambda: visitors.served_since(since).total() >= 30, "further pages")
-        return visitors.served_since(since).most_common(1)[0][0].split()[0]

@@ -1,4 +1,4 @@
-"""What the server and the fleet have in common: the product under test, and the visitors of each column."""
+"""What all sites have in common: the product under test, and the visitors of each column."""
 
 import asyncio
 import contextlib
@@ -7,7 +7,6 @@ from collections import Counter
 from enum import StrEnum
 from pathlib import Path
 
-from tests.system.availability.visitors import Visitors
 from tools.launcher.programs import require_program
 from tools.launcher.waiting import until
 
@@ -21,13 +20,22 @@ class Column(StrEnum):
     HAPROXY = "HAProxy"
     DNS = "DNS"
     TRAEFIK = "Traefik"
+    HTTPS = "HTTPS"
+    HTTP2 = "HTTP/2"
 
 
 class Site:
     """A site and its visitors. `programs` and `stack` stop everything that it starts."""
 
+    application_paths = (APPLICATION,)
+    """The files and directories outside /usr that application() needs."""
+
+    @classmethod
+    def prepare(cls):
+        """Fills the caches that the site needs. A row cannot do so, because it has a time limit and no network."""
+
     def __init__(self, product, directory, programs, stack):
-        """`product` is a Build, and `directory` is empty."""
+        """`product` is a Product, and `directory` is empty."""
         self.product, self.directory, self.programs, self.stack = product, directory, programs, stack
         self.kvctl, self.kvstore = str(product.bin / "kvctl"), str(product.bin / "kvstore")
         self.switches = directory / "switches"
@@ -41,10 +49,10 @@ class Site:
         """Returns the command of one instance."""
         return [require_program("node"), str(APPLICATION), name, str(port), str(self.switches)]
 
-    async def start_traffic(self, addresses, instance_count):
-        """Starts the visitors of each column, and begins to count once they have reached every instance."""
-        for column, address in addresses.items():
-            self.columns[column] = await self._traffic.enter_async_context(Visitors(address).running())
+    async def start_traffic(self, columns, instance_count):
+        """Starts the Visitors of each column, and begins to count once they have reached every instance."""
+        for column, visitors in columns.items():
+            self.columns[column] = await self._traffic.enter_async_context(visitors.running())
         await self.until_served(instance_count)
         assert await self.settle(), "the site fails before the event"
         for visitors in self.columns.values():
@@ -53,6 +61,12 @@ class Site:
     async def until_served(self, count, version=""):
         """Waits until every column has got new pages from `count` instances of a version."""
         await asyncio.gather(*(visitors.until_served(count, version) for visitors in self.columns.values()))
+
+    async def busiest_instance(self):
+        """Returns the name of the instance that gets the most requests of the first column."""
+        visitors, since = next(iter(self.columns.values())), time.monotonic()
+        await until(lambda: visitors.served_since(since).total() >= 30, "further pages")
+        return visitors.served_since(since).most_common(1)[0][0].split()[0]
 
     async def finish(self):
         """Stops the traffic once the site has recovered. Returns the result of each column, as table.py describes."""

@@ -7,6 +7,7 @@ of "requests", the numbers of failed "gets" and "posts", "has_recovered", and th
 import json
 from pathlib import Path
 
+from tests.system.availability.https import GUNICORN_WORKERS
 from tests.system.availability.rows import CUT_S, ROUNDS, ROWS, Limit
 from tests.system.availability.site import Column
 from tests.system.availability.visitors import GET_VISITORS, PAGE_S, PATIENCE_S, POST_VISITORS
@@ -19,8 +20,9 @@ INTRODUCTION = """\
 
 <!-- written by `make docs` from ../measurements/availability.json -->
 
-These tables count the requests that fail while containers restart, members fail, and hosts lose the network or their \
-power. A cell gives the failed requests of all requests. A failure that cannot be avoided has a numbered note.
+These tables count the requests that fail while containers restart, kvstore is upgraded, members fail, and hosts lose \
+the network or their power. A cell gives the failed requests of all requests. A cell in which requests may fail has \
+a limit, and a numbered note with the reason.
 """
 METHOD = f"""\
 ## Method
@@ -35,6 +37,10 @@ METHOD = f"""\
 - **Containers.** `kvctl up` and Traefik's Docker provider route to the same containers. Traefik has its default \
 settings, without retries or health checks. It has no equivalent of a switch, so it uses both versions until one is \
 stopped. Restarts, crashes and successful deployments happen {ROUNDS} times in a row.
+- **HTTPS and HTTP/2** are two groups of visitors of the built-in proxy. As in a browser, an HTTP/2 request is sent \
+again if the proxy refuses its stream unprocessed. gunicorn has {GUNICORN_WORKERS} workers for both groups. Hosts with \
+systemd boot in `systemd-nspawn`, run the supplied unit, and have one replica each. They are \
+[upgraded](../how-to/upgrade.md) with pip, and each visitor stays with one host, also while that host restarts.
 - **The tutorial's script** is [`deploy.sh`](../tutorials/deploy.md#deploy-replicas-with-compose), unchanged except \
 for its list of hosts. Traefik only observes it. The three hosts are network namespaces, each with a Docker engine and \
 `kvctl up`, and a pipe replaces SSH. Each request goes to the proxy of a random host, except to one that is rebooting.

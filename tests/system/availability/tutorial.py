@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.system.availability.engines import IMAGE
 from tests.system.availability.server import LABELS, Server
 from tests.system.availability.site import APPLICATION, Column, Site
-from tests.system.availability.visitors import APPLICATION_PORT
+from tests.system.availability.visitors import APPLICATION_PORT, Visitors
 from tests.system.containers.engine import running_engine
 from tests.system.containers.hosts import import_image
 from tools.code_blocks import blocks
@@ -186,10 +186,10 @@ class TutorialFleet(Site):
         await self.recipe.install(first.up_directory)
         self.entrances = list(self.hosts)
 
-        async def entrance():
+        async def entrance(visitor):
             return f"{random.choice(self.entrances).address}:80"
 
-        await self.start_traffic({Column.BUILTIN: entrance}, REPLICAS * len(self.hosts))
+        await self.start_traffic({Column.BUILTIN: Visitors(entrance)}, REPLICAS * len(self.hosts))
 
     def _fake_ssh(self):
         """Returns a directory whose `ssh` connects `docker --host ssh://…` to the engine of the named host."""

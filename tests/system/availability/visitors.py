@@ -13,9 +13,9 @@ import dns.asyncquery
 import dns.exception
 import dns.message
 
+from tests.system.availability.clients import Http1Client
 from tools.launcher.waiting import until
 
-SITE = "shop.example"
 APPLICATION_PORT = 8000
 GET_VISITORS, POST_VISITORS = 8, 2
 PAGE_S = 0.2
@@ -38,7 +38,7 @@ class Visit(NamedTuple):
 def proxy_at(port):
     """Returns a function that gives a visitor the address of a proxy."""
 
-    async def address():
+    async def address(visitor):
         return f"127.0.0.1:{port}"
 
     return address
@@ -47,7 +47,7 @@ def proxy_at(port):
 def dns_at(port, name):
     """Returns a function that asks a DNS server for a name, and picks one of its addresses."""
 
-    async def address():
+    async def address(visitor):
         query = dns.message.make_query(name, "A")
         response = await dns.asyncquery.udp(query, "127.0.0.1", port=port)
         if not response.answer:
@@ -58,10 +58,11 @@ def dns_at(port, name):
 
 
 class Visitors:
-    """The visitors of one column of the table. `address` is called before each request."""
+    """The visitors of one column of the table. `address` is called with a visitor's number before each request, and
+    `new_client` once for each visitor."""
 
-    def __init__(self, address):
-        self._address = address
+    def __init__(self, address, new_client=Http1Client):
+        self._address, self._new_client = address, new_client
         self._methods = ["GET"] * GET_VISITORS + ["POST"] * POST_VISITORS
         self._visits = [[] for _ in self._methods]
         self._is_stopping = False
@@ -107,26 +108,23 @@ class Visitors:
     async def _keep_visiting(self, number):
         method, visits = self._methods[number], self._visits[number]
         await asyncio.sleep(PAGE_S * number / len(self._methods))  # Requests are always at different stages.
-        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()) as session:
-            session._retry_connection = False  # aiohttp would repeat a GET whose connection has broken.
+        async with contextlib.aclosing(self._new_client()) as client:
             for page in itertools.count():
                 if self._is_stopping:
                     return
-                visits.append(await self._visit(session, method, f"/{number}/{page}"))
+                visits.append(await self._visit(client, number, method, f"/{number}/{page}"))
                 if visits[-1].problem:
                     await asyncio.sleep(PAGE_S)
 
-    async def _visit(self, session, method, path):
+    async def _visit(self, client, number, method, path):
         started_at, body = time.monotonic(), b"order" if method == "POST" else None
         try:
             async with asyncio.timeout(PATIENCE_S):
-                url = f"http://{await self._address()}{path}"
-                async with session.request(method, url, data=body, headers={"Host": SITE}) as response:
-                    text = await response.text()
+                response = await client.request(await self._address(number), method, path, body)
         except (aiohttp.ClientError, dns.exception.DNSException, OSError, LookupError) as error:
             return Visit(method, started_at, type(error).__name__, "")
         if response.status != 200:
             return Visit(method, started_at, f"status {response.status}", "")
-        if text != f"{method} {path}":
+        if response.text != f"{method} {path}":
             return Visit(method, started_at, "wrong page", "")
-        return Visit(method, started_at, "", response.headers["X-Instance"])
+        return Visit(method, started_at, "", response.instance)
