@@ -22,9 +22,9 @@ def available_bytes(groups: str = GROUPS, own: str = _OWN) -> int:
     return min([host_bytes, *(int(limit) for limit in limits if limit.isdecimal())])
 
 
-def anonymous_bytes() -> int:
-    """Returns the memory of this process that the kernel cannot reclaim, or 0 if it is unknown."""
-    pages = read_text("/proc/self/statm").split()  # size, resident, shared, …
+def anonymous_bytes(pid: int | str = "self") -> int:
+    """Returns the memory of a process that the kernel cannot reclaim, or 0 if it is unknown."""
+    pages = read_text(f"/proc/{pid}/statm").split()  # size, resident, shared, …
     return (int(pages[1]) - int(pages[2])) * os.sysconf("SC_PAGE_SIZE") if pages else 0
 
 

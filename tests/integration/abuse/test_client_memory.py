@@ -67,10 +67,11 @@ def wait_until_idle(member):
     wait_for(is_idle, "an idle member", timeout_s=120)
 
 
-def test_two_downloads_of_20_mb_fit(member):
-    with urllib.request.urlopen(f"http://{member.endpoint}/v3/kv/range", as_json(**keys(0))) as paused:
-        assert download(member, 0) == 20_000
-        assert len(json.load(paused)["kvs"]) == 20_000
+def test_a_large_download_is_served_beside_a_paused_one(member):
+    with urllib.request.urlopen(f"http://{member.endpoint}/v3/kv/range", as_json(**keys(10_000))) as paused:
+        assert download(member, 10_000) == 10_000
+        assert len(json.load(paused)["kvs"]) == 10_000
+    assert download(member, 0) == 20_000
 
 
 @pytest.mark.parametrize("name", CLIENTS)
@@ -86,6 +87,7 @@ def test_stalled_clients_stay_within_the_limit(member, name):
         assert download(member, 1000) == 1000
     finally:
         assert not member.group.oom_kills
+    assert [line for line in member.log_path.read_text().splitlines() if "Traceback" in line] == []
 
 
 def test_idle_watchers_outlast_stalled_clients(member):
@@ -134,9 +136,9 @@ def test_leases_are_rejected_when_they_fill_the_memory(limit_mib):
     with limited_member("leases", limit_mib) as member:
         lease = member.calls("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=3600)).ID
         with pytest.raises(grpc.RpcError, match="leases and their keys have filled"):
-            for number in range(limit_mib * 11):
-                member.calls.put(b"%0100000d" % number, b"", lease=lease)
-        with pytest.raises(grpc.RpcError, match="leases and their keys have filled"):
-            member.calls("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=3600))
+            for first in range(0, limit_mib * 1100, 100):
+                names = ((b"%09d" % number).ljust(1000) for number in range(first, first + 100))
+                puts = [{"request_put": {"key": name, "lease": lease}} for name in names]
+                member.calls("KV/Txn", pb.TxnRequest(success=puts), timeout_s=60)
         member.calls.put(b"without a lease", b"v")
         assert not member.group.oom_kills

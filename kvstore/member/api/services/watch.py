@@ -409,7 +409,13 @@ class WatchStream:
     def _close(self) -> None:
         self.service.closed(self._number)
         watches, self.watches = list(self.watches.values()), {}
-        self._context.machine.scheduler.for_each(watches, self._drop)
+        if (
+            self._context.client_memory.is_checking
+        ):  # other clients could add watches faster than a job drops them
+            for watch in watches:
+                self._drop(watch)
+        else:
+            self._context.machine.scheduler.for_each(watches, self._drop)
 
 
 def send_events(call: StreamCall, head: bytes, parts: list[bytes], fragment_bytes: int | None) -> None:

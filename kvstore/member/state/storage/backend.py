@@ -152,6 +152,10 @@ class ProcessBackend:
         self._worker = threading.Thread(target=self._exchange_frames, name="storage", daemon=True)
         self._worker.start()
 
+    @property
+    def pid(self) -> int:
+        return self._process.popen.pid
+
     def submit(self, encode: Encode) -> None:
         assert not self._is_committing, "a frame is under way already"
         self._is_committing = True
