@@ -66,7 +66,7 @@ CASES = {
     "restore": Case("from a backup of 1 GiB to a serving member", restore.measure, COMPILED_ONLY),
     "client": Case("gets, locks and ranges of three Python clients", client.measure, COMPILED_ONLY),
     "fairness": Case("how each kind of large request delays other clients", fairness.measure, UNPUBLISHED),
-    "growth": Case("CPU time at a usual size and at ten times that size", growth.measure, UNPUBLISHED),
+    "growth": Case("CPU time at a usual size and at ten times that size", growth.measure, COMPILED_ONLY),
     "archive": Case("puts with and without an archive", archive.measure, UNPUBLISHED),
 }
 

@@ -109,3 +109,17 @@ async def test_a_compressed_body_is_decompressed_up_to_the_limit(encoding, body,
         url = f"http://127.0.0.1:{server.port}/v3/kv/put"
         async with session.post(url, data=body, headers={"Content-Encoding": encoding}) as response:
             assert response.status == status
+
+
+async def test_a_client_that_leaves_during_a_download_is_not_an_error(caplog):
+    reply = RangeResponse(kvs=[{"value": bytes(10_000)}] * 1000).SerializeToString()
+    methods = {"/etcdserverpb.KV/Range": UnaryMethod(lambda call, data: call.reply(reply))}
+    memory = ClientMemory()
+    async with http_server(methods, memory=memory) as server:
+        for size in range(1, 3_000_000, 150_000):
+            reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+            writer.write(b"POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{}")
+            await reader.readexactly(size)
+            writer.transport.abort()
+        await until(lambda: not memory.accounts)
+    assert "internal error" not in caplog.text
