@@ -21,12 +21,13 @@ class LeaseMemory:
 
     def admits(self, kind: Kind, payload: bytes) -> bool:
         """Returns whether a write that takes storage space may be proposed."""
-        limit_bytes = self._machine.memory_bytes
-        if self._memory.is_exhausted(limit_bytes // 16):  # the margin is for the clients' buffers
-            if kind == Kind.PUT:
-                return not PutRequest.FromString(payload).lease
-            return kind == Kind.TXN and not _attaches_keys(TxnRequest.FromString(payload))
-        self.bytes_max = self._machine.lessor.memory_bytes + limit_bytes // 128
+        if kind == Kind.PUT and not PutRequest.FromString(payload).lease:
+            return True
+        if kind == Kind.TXN and not _attaches_keys(TxnRequest.FromString(payload)):
+            return True
+        if self._memory.is_exhausted():
+            return False
+        self.bytes_max = self._machine.lessor.memory_bytes + self._machine.memory_bytes // 128
         return True
 
 

@@ -15,6 +15,7 @@ from kvstore.transport.wire.messages import PREFIX
 from tests.integration.abuse.attacks import PUT, RANGE, WATCH
 
 MB = 10**6
+KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"
 KEYS = {b"big/%05d" % number: bytes(1000) for number in range(20_000)} | {b"large": bytes(MB)}
 """The data that the clients read."""
 
@@ -156,6 +157,10 @@ CLIENTS = {
             window=999,
             kind="application/json",
         ),
+    ),
+    "unread lease renewals": lambda: (
+        2,
+        http2(KEEP_ALIVE, framed(pb.LeaseKeepAliveRequest(ID=1)) * 130_000, streams=8, ends=False),
     ),
     "pages": lambda: (400, b"GET /openapi.json HTTP/1.1\r\nHost: localhost\r\n\r\n" * 100),
 }

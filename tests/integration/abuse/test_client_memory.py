@@ -142,3 +142,14 @@ def test_leases_are_rejected_when_they_fill_the_memory(limit_mib):
                 member.calls("KV/Txn", pb.TxnRequest(success=puts), timeout_s=60)
         member.calls.put(b"without a lease", b"v")
         assert not member.group.oom_kills
+
+
+def test_a_member_with_64_mib_serves_ordinary_clients():
+    request = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"watched"))
+    with limited_member("small", 64) as member:
+        with contextlib.closing(member.calls.stream("Watch/Watch", *[request] * 2000)) as stream:
+            assert all(next(stream.responses).created for _ in range(2000))
+            assert [download(member, 3000) for _ in range(5)] == [3000] * 5
+            member.calls.put(b"watched", b"v")
+            assert len({next(stream.responses).watch_id for _ in range(2000)}) == 2000
+        assert not member.group.oom_kills

@@ -98,11 +98,13 @@ async def test_a_large_response_ends_for_an_http_1_0_client_with_keep_alive():
     [
         ("gzip", gzip.compress(PUT), 200),
         ("deflate", zlib.compress(PUT), 200),
+        ("deflate", zlib.compress(PUT, wbits=-15), 200),
+        ("gzip", gzip.compress(PUT[: 128 << 10]) + gzip.compress(PUT[128 << 10 :]), 200),
         ("gzip", gzip.compress(bytes(50 << 20)), 413),
         ("gzip", PUT, 400),
         ("gzip", gzip.compress(PUT)[:100], 400),
     ],
-    ids=["gzip", "deflate", "too large", "not compressed", "truncated"],
+    ids=["gzip", "deflate", "raw deflate", "two members", "too large", "not compressed", "truncated"],
 )
 async def test_a_compressed_body_is_decompressed_up_to_the_limit(encoding, body, status):
     async with http_server(METHODS) as server, aiohttp.ClientSession() as session:

@@ -20,7 +20,6 @@ class Member:
         self.free, self.now, self.timers, self.clients = free, 0.0, [], []
         self.memory = ClientMemory(
             LIMIT,
-            stream_bytes_max=72 * MIB,
             spare_bytes=lambda: self.free - self.memory.held_bytes - self.memory.resident_bytes,
             now=lambda: self.now,
             call_later=lambda delay_s, callback: self.timers.append(callback),
@@ -158,11 +157,20 @@ def test_caches_are_dropped_instead_of_connections():
     assert member.aborted == [] and member.memory.resident_bytes <= member.free + MIB
 
 
-@pytest.mark.parametrize(("stream_mib", "expected"), [(60, []), (1, [0])])
-def test_only_a_single_stream_may_exhaust_the_memory(stream_mib, expected):
+@pytest.mark.parametrize(
+    ("part", "part_mib", "total_mib", "expected"),
+    [
+        ("message_bytes", 70, 70, []),
+        ("message_bytes", 1, 60, [0]),
+        ("converting_bytes", 60, 60, []),
+        ("converting_bytes", 70, 70, [0]),
+    ],
+)
+def test_only_a_single_response_may_exhaust_the_memory(part, part_mib, total_mib, expected):
     member = Member()
     client = member.connect()
-    client.account.stream_bytes, client.unsent = stream_mib * MIB, 60 * MIB
+    setattr(client.account, part, part_mib * MIB)
+    client.unsent = total_mib * MIB
     client.report_memory()
     assert member.aborted == expected
 
@@ -174,12 +182,14 @@ def test_large_buffers_cannot_grow_until_aborted_connections_have_freed_theirs()
     assert {0, 3} <= set(member.aborted) and 2 not in member.aborted
 
 
-def test_too_many_idle_connections_displace_no_earlier_one():
-    member = Member()
+@pytest.mark.parametrize("free_mib", [56, 12])
+def test_too_many_idle_connections_displace_no_earlier_one(free_mib):
+    member = Member(free_mib * MIB)
     for _ in range(3000):
         member.connect(resident=50_000)
-    assert member.memory.resident_bytes + SOCKET_BYTES * len(member.memory.accounts) <= member.free + 2 * MIB
-    assert member.aborted[0] > 1000
+    kept = [client for client in member.clients if not client.account.is_aborted]
+    assert (free_mib - 2) * MIB < len(kept) * (50_000 + SOCKET_BYTES) < (free_mib + 6) * MIB
+    assert member.aborted[0] > len(kept) - 50
 
 
 def test_idle_connections_outlast_a_shortage_that_they_have_not_caused():
