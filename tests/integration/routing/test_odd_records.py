@@ -13,6 +13,8 @@ from kvstore.shared.instance import ROOT, Instance, encode
 from kvstore.shared.routes import ROUTES_ROOT
 from tests.support.http import fetch
 from tests.support.programs import run_kvctl
+from tests.support.routing import sites
+from tests.support.routing.site_proxies import PooledHaproxy
 from tools.launcher.ports import free_ports
 from tools.launcher.programs import KVCTL
 from tools.launcher.waiting import until
@@ -133,3 +135,17 @@ async def test_routers(endpoint, router, tmp_path):
             process.terminate()
             await process.wait()
     assert_is_text(log.read_bytes())
+
+
+@pytest.mark.slow
+async def test_haproxy(env, endpoint, tmp_path):
+    async with Client(endpoint) as client:
+        # HAProxy gets only the services that have a route.
+        for number, address in enumerate(ODD["address"]):
+            fields = {"version": 1, "service": f"odd{number}", "id": "i", "address": address}
+            await client.put(f"{ROOT}odd{number}/i", json.dumps(fields | {"routes": [f"odd{number}.test"]}))
+    proxy = PooledHaproxy(env, tmp_path)
+    await proxy.start()
+    await proxy.route()
+    async with sites.all_sites(endpoint):
+        await sites.check_matching(proxy.url, [case for case in sites.CASES if isinstance(case[2], str)])
