@@ -146,7 +146,7 @@ CLIENTS = {
     ),
     "idle watch streams": lambda: (20, http2(WATCH, watches(1), streams=9000, ends=False, window=999)),
     "idle watches": lambda: (8, http2(WATCH, watches(30_000), ends=False, window=h2.WINDOW_MAX)),
-    "watches of long keys": lambda: (40, http2(WATCH, watches(8, 500_000), ends=False, window=999)),
+    "idle watches of long keys": lambda: (40, http2(WATCH, watches(8, 500_000), ends=False, window=999)),
     "idle JSON watches": lambda: (15_000, post("watch", as_json(create_request={"key": b"none"}))),
     "idle JSON watches over HTTP/2": lambda: (
         20,

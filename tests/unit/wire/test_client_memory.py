@@ -130,6 +130,26 @@ def test_a_new_call_does_not_wait_for_a_crowd_that_never_reads():
     assert newcomer.response_count == 1
 
 
+def test_smaller_responses_do_not_starve_a_larger_one():
+    member = Member()
+    for _ in range(2000):
+        member.read(member.connect(), MIB // 4)
+    member.read(larger := member.connect(), MIB)
+    for _ in range(50):
+        next(client for client in member.clients if client.unsent).unsent = 0
+        member.advance(0.02)
+    assert larger.response_count == 1
+
+
+def test_a_response_does_not_wait_for_small_buffers_that_are_never_closed():
+    member = Member()
+    member.connect(resident=48 * MIB)
+    for _ in range(100):
+        member.connect(SMALL_BYTES)
+    member.read(client := member.connect(), MIB)
+    assert client.response_count == 1 and member.aborted == []
+
+
 def test_a_canceled_call_stops_waiting():
     member, resumed = Member(), []
     member.connect(55 * MIB)
