@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import gzip
 import json
+import time
 import zlib
 from unittest.mock import Mock
 
@@ -51,7 +52,7 @@ async def test_idle_connections_hold_no_buffers():
 
 
 async def test_the_oldest_unfinished_upload_is_closed():
-    memory = ClientMemory(1 << 20, spare_bytes=lambda: 1_095_000 - memory.held_bytes)
+    memory = ClientMemory(1 << 20, spare_bytes=lambda: 1_095_000 - memory.held_bytes, now=time.monotonic)
     async with (
         http_server(METHODS, memory=memory) as server,
         contextlib.AsyncExitStack() as stack,
