@@ -97,9 +97,9 @@ future_watch_hears_the_present = edited(
 )
 """43: a watch with a future start revision receives earlier events."""
 starved_watch_loses_events = edited(
-    Feed._respond,
-    "context.fall_behind(watcher)",
-    "watcher.next_revision = backlog.events[-1][0] + 1; context.fall_behind(watcher)",
+    Feed._leave_behind,
+    "self._context.fall_behind(watcher)",
+    "watcher.next_revision = backlog.events[-1][0] + 1; self._context.fall_behind(watcher)",
 )
 """44: events that do not fit into the buffer of a slow watch are dropped."""
 progress_ahead_of_events = replaced(WatchHub, "synced", lambda self, watcher: watcher.alive)

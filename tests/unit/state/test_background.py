@@ -116,9 +116,9 @@ def test_the_next_turn_raises_the_exception_of_a_job(replica):
     sink, wakeups = watch(replica, 2), []
     replica.step()
     replica.machine.on_work.append(lambda: wakeups.append(1))
-    sink.ready = lambda watcher: 1 / 0
+    sink.ready = lambda watcher, size: 1 / 0
     run_jobs_only(replica)
     assert wakeups
-    sink.ready = lambda watcher: True
+    sink.ready = lambda watcher, size: True
     with pytest.raises(ZeroDivisionError):
         replica.machine.turn()
