@@ -409,9 +409,8 @@ class WatchStream:
     def _close(self) -> None:
         self.service.closed(self._number)
         watches, self.watches = list(self.watches.values()), {}
-        if (
-            self._context.client_memory.is_checking
-        ):  # other clients could add watches faster than a job drops them
+        if self._context.client_memory.is_checking:
+            # Other clients could add watches faster than a job drops them.
             for watch in watches:
                 self._drop(watch)
         else:
