@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from importlib.util import find_spec
 
-VERSION = "0.8.0"
+VERSION = "0.9.0"
 ETCD_VERSION = "3.7.1"
 CLUSTER_VERSION = "3.5.0"
 _spec = find_spec("kvstore.rpc")
