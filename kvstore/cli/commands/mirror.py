@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -88,12 +87,8 @@ def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any)
     system_keys.check_prefix(prefix)
     system_keys.check_prefix(dest_prefix)
     scheme = "" if flags["dest_insecure_transport"] else "https://"
-    destination = replace(
-        settings,
-        endpoints=tuple(
-            endpoint if "://" in endpoint else scheme + endpoint for endpoint in arguments[0].split(",")
-        ),
-        certs_dir="",
+    destination = settings.for_other_cluster(
+        tuple(endpoint if "://" in endpoint else scheme + endpoint for endpoint in arguments[0].split(",")),
         **{name: flags[f"dest_{name}"] for name in DEST_NAMES},
     )
     from kvstore.backup.migration_stores import MigrationFailed

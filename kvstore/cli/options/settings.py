@@ -167,6 +167,22 @@ class Settings:
                 err=True,
             )
 
+    def for_other_cluster(
+        self, endpoints: tuple[str, ...], *, cacert: str, cert: str, key: str, user: str, password: str = ""
+    ) -> Settings:
+        """Returns the settings for a command's second cluster, which must get none of the first one's credentials."""
+        return replace(
+            self,
+            endpoints=endpoints,
+            certs_dir="",
+            cacert=cacert,
+            cert=cert,
+            key=key,
+            user=user,
+            password=password,
+            auth_jwt_token="",
+        )
+
     def plain_endpoints(self) -> Sequence[Endpoint]:
         """Returns the endpoints if a plain TCP connection is enough to make a request, and otherwise an empty tuple."""
         secure = self.certs_dir or self.cacert or self.cert or self.key or not self.insecure_transport

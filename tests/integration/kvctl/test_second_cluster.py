@@ -1,0 +1,73 @@
+"""A command that connects to two clusters sends each of them only its own credentials."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import grpc
+import pytest
+
+from kvstore.pb import etcdserverpb_pb2 as pb
+from tests.support.programs import run_kvctl
+from tools.launcher.calls import Calls
+from tools.launcher.cluster import running_cluster
+
+pytestmark = pytest.mark.slow
+
+PASSWORD = "password-of-the-first-cluster"
+COMMANDS = {"migrate --from={}": "--from-user", "make-mirror {}": "--dest-user"}
+"""The flag for the second cluster's user, by command."""
+
+
+class Recorder(grpc.GenericRpcHandler):
+    """A second cluster that rejects every request, and keeps its metadata and message."""
+
+    def __init__(self):
+        self.received = b""
+
+    def service(self, details):
+        def reject(request, context):
+            self.received += repr(details.invocation_metadata).encode() + request
+            context.abort(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
+
+        return grpc.unary_unary_rpc_method_handler(reject)
+
+
+@pytest.fixture
+def second_cluster():
+    """Yields the endpoint and the Recorder."""
+    recorder = Recorder()
+    with ThreadPoolExecutor(2) as pool:
+        server = grpc.server(pool, [recorder])
+        port = server.add_insecure_port("127.0.0.1:0")
+        server.start()
+        yield f"127.0.0.1:{port}", recorder
+        server.stop(None).wait()
+
+
+@pytest.fixture(scope="module")
+def first_cluster():
+    """Yields the endpoint and a token of root."""
+    with running_cluster(flags=["--bcrypt-cost=4"]) as cluster:
+        [endpoint] = cluster.endpoints
+        for line in ("put k v", f"user add root:{PASSWORD}", "user grant-role root root", "auth enable"):
+            assert run_kvctl([f"--endpoints={endpoint}", *line.split()])[0] == 0
+        with closing(Calls(endpoint)) as calls:
+            token = calls("Auth/Authenticate", pb.AuthenticateRequest(name="root", password=PASSWORD)).token
+        yield endpoint, token
+
+
+@pytest.mark.parametrize("has_own_user", [False, True])
+@pytest.mark.parametrize("login", ["token", "password"])
+@pytest.mark.parametrize("command", COMMANDS)
+def test_second_cluster_gets_only_its_own_login(first_cluster, second_cluster, command, login, has_own_user):
+    (first, token), (second, recorder) = first_cluster, second_cluster
+    variables = {"KVCTL_AUTH_JWT_TOKEN": token} if login == "token" else {"KVCTL_USER": f"root:{PASSWORD}"}
+    words = [f"--endpoints={first}", *command.format(second).split()]
+    if has_own_user:
+        words.append(f"{COMMANDS[command]}=guest:its-own-password")
+
+    status, _, errors = run_kvctl(words, variables=variables)
+
+    assert status and recorder.received, errors
+    assert token.encode() not in recorder.received and PASSWORD.encode() not in recorder.received
+    assert (b"its-own-password" in recorder.received) == has_own_user
