@@ -89,6 +89,7 @@ def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any)
     scheme = "" if flags["dest_insecure_transport"] else "https://"
     destination = settings.for_other_cluster(
         tuple(endpoint if "://" in endpoint else scheme + endpoint for endpoint in arguments[0].split(",")),
+        "--dest-user",
         **{name: flags[f"dest_{name}"] for name in DEST_NAMES},
     )
     from kvstore.backup.migration_stores import MigrationFailed

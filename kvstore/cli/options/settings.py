@@ -60,6 +60,7 @@ class Settings:
     insecure_skip_tls_verify: bool = False
     insecure_transport: bool = True
     user: str = ""  # name, or name:password
+    user_flag: str = "--user"
     password: str = ""
     auth_jwt_token: str = ""
     max_request_bytes: int = 0  # 0: only the server's limit applies
@@ -168,9 +169,19 @@ class Settings:
             )
 
     def for_other_cluster(
-        self, endpoints: tuple[str, ...], *, cacert: str, cert: str, key: str, user: str, password: str = ""
+        self,
+        endpoints: tuple[str, ...],
+        user_flag: str,
+        *,
+        cacert: str,
+        cert: str,
+        key: str,
+        user: str,
+        password: str = "",
     ) -> Settings:
-        """Returns the settings for a command's second cluster, which must get none of the first one's credentials."""
+        """Returns the settings for a command's second cluster, which must get none of the first one's credentials.
+        The token is kept for endpoints that receive it anyway, as in a mirror between two prefixes of one cluster."""
+        keeps_token = not user and set(endpoints) <= set(self.endpoints)
         return replace(
             self,
             endpoints=endpoints,
@@ -179,8 +190,9 @@ class Settings:
             cert=cert,
             key=key,
             user=user,
+            user_flag=user_flag,
             password=password,
-            auth_jwt_token="",
+            auth_jwt_token=self.auth_jwt_token if keeps_token else "",
         )
 
     def plain_endpoints(self) -> Sequence[Endpoint]:
@@ -226,7 +238,7 @@ class Settings:
         if not colon:
             if not sys.stdin.isatty():
                 raise CommandFailed(
-                    f"no password for user {name}: --user {name}:PASSWORD or --password", BAD_ARGUMENTS
+                    f"no password for user {name}: {self.user_flag} {name}:PASSWORD", BAD_ARGUMENTS
                 )
             password = getpass.getpass("Password: ")
         return name, password

@@ -1,11 +1,13 @@
 """A command that connects to two clusters sends each of them only its own credentials."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import grpc
 import pytest
 
+from kvstore.cli.commands import mirror as mirror_command
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.support.programs import run_kvctl
 from tools.launcher.calls import Calls
@@ -71,3 +73,34 @@ def test_second_cluster_gets_only_its_own_login(first_cluster, second_cluster, c
     assert status and recorder.received, errors
     assert token.encode() not in recorder.received and PASSWORD.encode() not in recorder.received
     assert (b"its-own-password" in recorder.received) == has_own_user
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_missing_password_names_the_second_clusters_flag(first_cluster, second_cluster, command):
+    (first, token), (second, _) = first_cluster, second_cluster
+    words = [f"--endpoints={first}", *command.format(second).split(), f"{COMMANDS[command]}=guest"]
+
+    status, _, errors = run_kvctl(words, variables={"KVCTL_AUTH_JWT_TOKEN": token})
+
+    assert status and f"{COMMANDS[command]} guest:PASSWORD" in errors.decode()
+
+
+def test_mirror_within_one_cluster_keeps_the_token(first_cluster, monkeypatch):
+    async def copy_and_stop(mirror, ttl_s):
+        task = asyncio.create_task(mirror.run())
+        while not mirror.next_revision:
+            assert not task.done(), task.exception()
+            await asyncio.sleep(0.002)
+        task.cancel()
+        await asyncio.wait([task])
+
+    monkeypatch.setattr(mirror_command, "_run_until_stopped", copy_and_stop)
+    endpoint, token = first_cluster
+    variables = {"KVCTL_ENDPOINTS": endpoint, "KVCTL_AUTH_JWT_TOKEN": token}
+
+    status, _, errors = run_kvctl(
+        ["make-mirror", endpoint, "--prefix=k", "--dest-prefix=copy"], variables=variables
+    )
+
+    assert status == 0, errors
+    assert run_kvctl(["get", "copy"], variables=variables)[1].split() == [b"copy", b"v"]
