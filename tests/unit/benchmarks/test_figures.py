@@ -142,6 +142,8 @@ def test_the_pages_show_the_recorded_run():
     assert publication.summary(record) in (ROOT / publication.PAGE).read_text()
     assert publication.full_page(record) == (ROOT / publication.FULL_PAGE).read_text()
     for figure in compiled + uncompiled:
+        if figure.peer not in figure.values:  # the pages omit a row that has no peer
+            continue
         # A figure with an absolute target has no ratio if the peer's value is 0.
         assert figure.spread or (figure.limit is not None and len(figure.values["kvstore"]) > 1), figure.name
 
