@@ -1,16 +1,14 @@
 # Every target sets up what it needs: `make demo`, `make test` and `make check` work on a fresh clone.
-# The distribution's Python, if its venv and headers are installed: it is compiled with profiles, unlike pyenv's default
-# (docs/explanation/performance.md). PYTHON=python3.12 selects another.
-WHOLE := import ensurepip, os, sys, sysconfig as c; \
-	sys.exit(sys.version_info < (3, 11) or not os.path.exists(c.get_path("include") + "/Python.h"))
-PYTHON ?= $(or $(shell /usr/bin/python3 -c '$(WHOLE)' 2>/dev/null && echo /usr/bin/python3),python3)
+# The interpreter's real path, because some tests run it as a user who cannot read a version manager's links under /root.
+# PYTHON=/path/of/python selects another.
+PYTHON ?= $(shell python3.15 -c 'import os, sys; print(os.path.realpath(sys.executable))' || echo python3.15)
 BIN := .venv/bin
 STAMP := .venv/.installed
-# CPYTHON=3.12 compiles for that version instead of the Python of .venv. uv downloads it if PATH and pyenv lack it.
+# CPYTHON=3.15 compiles for that version instead of the Python of .venv. uv downloads it if PATH and pyenv lack it.
 COMPILED := build/compiled$(CPYTHON:%=-%)
 INSTALLED := build/installed
 PYTHONS := $(shell grep -oP 'Python :: \K3\.\d+' pyproject.toml)
-UV := .cache/uv-0.13.15
+UV := .cache/uv-0.14.1
 $(COMPILED)/.built wheel release versions: export PATH := $(CURDIR)/$(UV)/bin:$(PATH):$(shell printf '%s:' ~/.pyenv/versions/3.1*/bin)
 # What the benchmarks measure: the compiled build, or with PURE=1 the source as it stands.
 MEASURED := $(STAMP) $(if $(PURE),,$(COMPILED)/.built)
@@ -117,12 +115,12 @@ $(COMPILED)/.built: $(LIGHT) $(UV)/.got setup.py $(if $(VERSION),README.md) \
 
 DIST := dist
 
-wheel: $(COMPILED)/.built ## build a compiled manylinux wheel in dist/; CPYTHON=3.12 selects the Python version
+wheel: $(COMPILED)/.built ## build a compiled manylinux wheel in dist/; CPYTHON=3.15 selects the Python version
 	uvx --quiet --with patchelf auditwheel repair --wheel-dir $(DIST) $(COMPILED)/dist/*.whl
 	$(RUN) -m tests.system.installed "$$(ls -t $(DIST)/*.whl | head -1)" \
 		$(if $(CPYTHON),"$$(uv python find --system $(CPYTHON))")
 
-wheels: wheel    ## build a compiled wheel for each supported CPython; PYTHONS="3.11 3.12" selects a subset
+wheels: wheel    ## build a compiled wheel for each supported CPython; PYTHONS=3.15 selects a subset
 	for version in $(filter-out $(shell $(BIN)/python -c 'import sys; print("%d.%d" % sys.version_info[:2])'),$(PYTHONS)); \
 		do $(MAKE) wheel CPYTHON=$$version || exit 1; done
 
@@ -137,7 +135,7 @@ release: $(LIGHT) $(ACTIONLINT)/.got $(UV)/.got ## build and test all release fi
 	$(BIN)/python -m tools.release "$(VERSION)" # before minutes of compiling
 	$(RUN) -m tests.compat.released.surface --check
 	@for version in $(PYTHONS); do uv python find --quiet --system $$version || { \
-		echo "CPython $$version is not on this machine. PYTHONS=\"3.11 3.12\" makes wheels for those alone"; exit 1; }; done
+		echo "CPython $$version is not on this machine. Install it, or list other versions in PYTHONS"; exit 1; }; done
 	@$(if $(NO_IMAGE),,docker info >/dev/null || { echo "The image needs a Docker engine. NO_IMAGE=1 skips it"; exit 1; })
 	rm -rf $(ARTIFACTS) build/source
 	mkdir -p $(ARTIFACTS) build/source
@@ -148,7 +146,7 @@ release: $(LIGHT) $(ACTIONLINT)/.got $(UV)/.got ## build and test all release fi
 	$(RUN) -m tests.system.installed $(ARTIFACTS)/kvctl_client-*.whl
 	$(MAKE) deb wheels DIST=$(ARTIFACTS)
 	$(RUN) -m tests.system.installed $(ARTIFACTS)/*.deb
-	$(if $(NO_IMAGE),,PYTHON=$(BIN)/python deploy/image/build $(ARTIFACTS)/*-cp311-*.whl $(ARTIFACTS))
+	$(if $(NO_IMAGE),,PYTHON=$(BIN)/python deploy/image/build $(ARTIFACTS)/*-cp315-*.whl $(ARTIFACTS))
 	$(if $(WHEELS),cp $(WHEELS) $(ARTIFACTS))
 	RESUME=1 $(MAKE) verify-previous AREAS= PARTS= CANDIDATE= SEED=
 	RESUME=1 $(MAKE) verify-availability ROWS= RELEASE= RECORD=
@@ -169,9 +167,9 @@ simulator: $(STAMP) $(PYODIDE)/.got ## build the browser-based cluster simulator
 versions: $(STAMP) $(UV)/.got ## test the lowest and newest dependency versions with each CPython (30 minutes)
 	$(RUN) -m tests.system.versions $(PYTHONS)
 
-ZENSICAL := .cache/zensical-0.1.6
+ZENSICAL := .cache/zensical-0.1.9
 # benchmarks/cases/workloads/client.py compares the Python client with these.
-CLIENTS := .cache/aetcd-1.0.0 .cache/etcd-client-py-0.5.1
+CLIENTS := .cache/aetcd-1.0.0 .cache/etcd-client-py-0.6.1
 
 # Each of these tools gets its own environment, named after its package and version.
 $(ACTIONLINT)/.got $(ZENSICAL)/.got $(UV)/.got $(CLIENTS:%=%/.got): %/.got:

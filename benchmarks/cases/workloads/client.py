@@ -23,7 +23,7 @@ from benchmarks.reports.figures import KVSTORE, Figure
 from benchmarks.reports.sections import HEADLINE
 
 ROOT = Path(__file__).parents[3]
-VERSIONS = {"aetcd": "1.0.0", "etcd-client-py": "0.5.1"}
+VERSIONS = {"aetcd": "1.0.0", "etcd-client-py": "0.6.1"}
 """The version of each library, as in the Makefile."""
 ROWS = {
     f"{client_load.GET_TASKS} concurrent gets": ("gets", {"aetcd": 2.0, "etcd-client-py": 4.0}),
