@@ -10,11 +10,10 @@ import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvstore import client as aio
 
-Result = TypeVar("Result")
 TXN_KEYS = 128
 """Keys per transaction: the default of --max-txn-ops."""
 TXN_BYTES = 1 << 20
@@ -93,7 +92,7 @@ async def _commit(client: aio.Client, batch: Sequence[Change], outcome: Outcome)
     ]
     try:
         result = await throttled(lambda: client.txn(guards, success=writes))
-    except (aio.RequestTooLarge, aio.TooManyOperations):
+    except aio.RequestTooLarge, aio.TooManyOperations:
         return TOO_LARGE
     except aio.LeaseNotFound:
         return LEASE_EXPIRED
@@ -151,7 +150,7 @@ def _size(pair: aio.KeyValue | None) -> int:
     return len(pair.key) + len(pair.value) if pair else 0
 
 
-async def throttled(request: Callable[[], Awaitable[Result]]) -> Result:
+async def throttled[Result](request: Callable[[], Awaitable[Result]]) -> Result:
     """Sends a request, and repeats it after the delay that a rate quota asks for. Raises ClientError."""
     for _ in range(THROTTLED_ATTEMPTS - 1):
         try:

@@ -8,7 +8,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.client import Client
 from kvstore.client.errors import (
@@ -32,8 +32,6 @@ from kvstore.client.rpc.methods import (
 from kvstore.client.rpc.paging import PAGE_BYTES, PageSize, read_pages
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.mvccpb_pb2 import KeyValue
-
-Item = TypeVar("Item")
 
 RETRY_PAUSE_S = 0.25  # between two attempts at a store that has failed
 MAX_PAGE_KEYS = 20_000
@@ -405,7 +403,7 @@ def chunked(changes: Sequence[Change], max_ops: int = MAX_TXN_OPS) -> list[list[
     return chunks
 
 
-async def for_each_concurrently(
+async def for_each_concurrently[Item](
     request: Callable[[Item], Coroutine[Any, Any, Any]], items: Iterable[Item]
 ) -> None:
     """Calls `request` for each item, with at most CONCURRENT_REQUESTS running concurrently."""
@@ -414,7 +412,7 @@ async def for_each_concurrently(
         await gathered(list(map(request, group)))
 
 
-async def gathered(work: Sequence[Coroutine[Any, Any, Item]]) -> list[Item]:
+async def gathered[Item](work: Sequence[Coroutine[Any, Any, Item]]) -> list[Item]:
     """Works like asyncio.gather(), but cancels the remaining tasks after the first error and waits for them."""
     tasks = [asyncio.ensure_future(coroutine) for coroutine in work]
     try:

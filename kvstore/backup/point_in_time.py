@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from kvstore.backup import archive_time
 from kvstore.backup.archive import (
@@ -39,7 +39,6 @@ from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.shared.instance import format_time
 
-Result = TypeVar("Result")
 LOOKAHEAD_FILES: Final = 20
 """The checksum of a state is recorded once the leader has flushed that state, which takes up to 5 seconds or 10
 segments. A replay looks for checksums in the headers of this many later files."""
@@ -229,7 +228,7 @@ class _Recovery:
     def _position(self, last: int) -> Position:
         return Position(self.chosen.store_id, last)
 
-    def _retrying(self, step: Callable[[], Result]) -> Result:
+    def _retrying[Result](self, step: Callable[[], Result]) -> Result:
         """Repeats `step` until it succeeds, each time without the unusable file that made it fail."""
         while True:
             try:

@@ -116,7 +116,7 @@ def has_issued(ca: x509.Certificate, certificate: x509.Certificate) -> bool:
     """Returns whether the CA has signed the certificate."""
     try:
         certificate.verify_directly_issued_by(ca)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 

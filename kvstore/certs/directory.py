@@ -55,7 +55,7 @@ class Holder:
         unreadable."""
         try:
             return label_of(self.certificate())
-        except (CertsError, OSError):
+        except CertsError, OSError:
             return ""
 
 

@@ -26,7 +26,7 @@ def read_key(path: Path) -> Key:
     """Returns the key in a file. Raises CertsError and OSError."""
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, Key):
         raise CertsError(f"{path} is not an unencrypted ECDSA or RSA key in PEM format")

@@ -52,7 +52,7 @@ class Ledger:
                 label: Record(**{name: int(value) for name, value in fields.items()})
                 for label, fields in content.items()
             }
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             raise CertsError(f"{self._path} is corrupt: restore the file from a copy") from None
 
     def note(self, label: str, certificate: x509.Certificate) -> None:

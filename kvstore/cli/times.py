@@ -34,7 +34,7 @@ def parse_time_ms(text: str, now_ms: int) -> int:
         moment = _moment(word.upper(), _EPOCH + now_ms * _MILLISECOND)
         # fold=0 and fold=1 give different results if daylight saving time skips or repeats this local time.
         candidates = {(moment.replace(fold=fold).astimezone(UTC) - _EPOCH) // _MILLISECOND for fold in (0, 1)}
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ValueError(
             f"invalid time {quote(text)}: expected a timestamp such as 2026-12-20T14:03:10Z, "
             'a local time such as "2026-12-20 15:03" or 15:03, or an age such as 10m or 7d'

@@ -6,17 +6,11 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from google.protobuf.message import Message
 
 from kvstore.client.rpc._hints import argument_advice
-
-Made = TypeVar("Made", bound=Message)  # the message that a builder returns
-Given = ParamSpec("Given")  # the parameters of a builder
-Owner = TypeVar("Owner")  # the class of a decorated method
-Part = TypeVar("Part")  # the object that a builder passes to a constructor
-Result = TypeVar("Result")
 
 
 def to_bytes(text: str | bytes) -> bytes:
@@ -49,7 +43,7 @@ def urls(given: Sequence[str]) -> Sequence[str]:
     return given
 
 
-def message(kind: type[Made], /, **fields: Any) -> Made:
+def message[Made: Message](kind: type[Made], /, **fields: Any) -> Made:
     """Creates a message with these fields. Raises TypeError if a field is None, which protobuf would silently omit."""
     for name, value in fields.items():
         if value is None:
@@ -57,7 +51,9 @@ def message(kind: type[Made], /, **fields: Any) -> Made:
     return kind(**fields)
 
 
-def made_from(build: Callable[Given, Made]) -> Callable[[Callable[[Made], Result]], Callable[Given, Result]]:
+def made_from[**Given, Made: Message, Result](
+    build: Callable[Given, Made],
+) -> Callable[[Callable[[Made], Result]], Callable[Given, Result]]:
     """A decorator for a function that takes one message. The decorated function takes the arguments of `build`, which
     creates the message."""
 
@@ -72,7 +68,7 @@ def made_from(build: Callable[Given, Made]) -> Callable[[Callable[[Made], Result
     return decorate
 
 
-def method_made_from(
+def method_made_from[**Given, Made: Message, Owner, Result](
     build: Callable[Given, Made],
 ) -> Callable[
     [Callable[[Owner, Made], Awaitable[Result]]],
@@ -100,7 +96,7 @@ def method_made_from(
     return decorate
 
 
-def constructed_from(
+def constructed_from[**Given, Part, Owner](
     build: Callable[Given, Part],
     call: Callable[..., Part] = lambda build, *given, **named: build(*given, **named),
 ) -> Callable[[Callable[[Owner, Part], None]], Callable[Concatenate[Owner, Given], None]]:

@@ -277,7 +277,7 @@ class LeaseSession(Resource):
                 sent_at = _now()
                 try:
                     await renewals.renew(max(self._expires_at - sent_at, 0))
-                except (LeaseNotFound, ClientClosed):
+                except LeaseNotFound, ClientClosed:
                     break
                 except Exception as error:
                     if not isinstance(error, ClientError):

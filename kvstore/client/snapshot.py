@@ -57,7 +57,7 @@ async def latest(caller: Caller) -> tuple[Endpoint, bool]:
         await caller.read(RANGE, pb.RangeRequest(key=b"\0", count_only=True))
     except PermissionDenied as error:
         raise advise(error, SNAPSHOT.path, None) from None
-    except (NoLeader, RequestTimeout):
+    except NoLeader, RequestTimeout:
         await caller.read(STATUS, pb.StatusRequest(), leader=False)
         return caller.choice.pinned, False
     return caller.choice.pinned, True

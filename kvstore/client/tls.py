@@ -163,7 +163,7 @@ class TlsContext:
         try:
             with open(self._cert_file, "rb") as file:
                 not_after_s, name = first_to_expire(file.read())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return  # Loading the file reports the error.
         if is_join_name(name):  # A join token is meant to expire soon.
             return

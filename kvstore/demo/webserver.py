@@ -23,7 +23,7 @@ async def _serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, nam
                     await reader.readexactly(int(value))
             writer.write(head.encode() + (b"" if is_head else body))
             await writer.drain()
-    except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, ConnectionError, ValueError):
+    except asyncio.IncompleteReadError, asyncio.LimitOverrunError, ConnectionError, ValueError:
         pass
     finally:
         writer.close()

@@ -152,7 +152,7 @@ def read(files: EtcdFiles, saved: str = "", max_learners: int = DEFAULT_MAX_LEAR
         files_before = wal.segments(files.wal_dir)[:1], _snapshot_names(files)[-1:]
         try:
             return _read(files, saved, max_learners)
-        except (wal.BadLog, FileNotFoundError):
+        except wal.BadLog, FileNotFoundError:
             if (wal.segments(files.wal_dir)[:1], _snapshot_names(files)[-1:]) == files_before:
                 raise
             # A running etcd has deleted a file that is no longer needed, so read again.

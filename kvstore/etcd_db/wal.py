@@ -53,7 +53,7 @@ def segments(directory: str) -> list[tuple[str, int]]:
     """Returns (name, index of the first entry) for each log file, in order. The list is empty if there is no log."""
     try:
         names = sorted(os.listdir(directory))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     return [(name, int(match[2], 16)) for name in names if (match := _NAME.fullmatch(name))]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError
@@ -15,7 +15,6 @@ from kvstore.guarantees.traffic import Traffic
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 PAUSE_S = 0.1
-T = TypeVar("T")
 
 
 class Connect(Protocol):
@@ -125,7 +124,7 @@ class Session:
                         break
 
 
-async def until_done(
+async def until_done[T](
     call: Callable[[], Awaitable[T]], limit_s: float, tell: Callable[[str], None] = lambda text: None
 ) -> T:
     """Retries a call until it succeeds, and raises its last error after `limit_s`. Each error is reported to `tell`."""

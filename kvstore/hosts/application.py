@@ -75,7 +75,7 @@ def verify(request: EnrollRequest) -> tuple[str, HostApplication]:
         application.address = parse_host(application.address)
         for der in application.public_keys.values():
             public_key(der)
-    except (InvalidSignature, DecodeError, ValueError, UnsupportedAlgorithm):
+    except InvalidSignature, DecodeError, ValueError, UnsupportedAlgorithm:
         raise Refused(
             "invalid application: expected P-256 keys and the signature of the host's ID key"
         ) from None

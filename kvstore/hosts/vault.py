@@ -38,7 +38,7 @@ def unsealed(secret: str, key: str, value: bytes) -> bytes:
     try:
         data = base64.b64decode(value)
         return AESGCM(bytes.fromhex(secret)).decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], key.encode())
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise HostsError(
             "the secret does not decrypt this cluster's keys: expected cluster.secret from one of its member hosts"
         ) from None

@@ -111,7 +111,7 @@ class Forwarder:
         timeout_s = READ_TIMEOUT_S if is_read else WRITE_TIMEOUT_S
         if call.deadline is not None:
             timeout_s = call.deadline - clock()
-        message, metadata = Encoded(request), forwarded_metadata(call.metadata)
+        message, metadata = cast(Any, Encoded(request)), forwarded_metadata(call.metadata)
         # The timer outlasts a canceled RPC, because a client may give up on a hung member before LATE_S.
         late_timer = asyncio.get_running_loop().call_later(LATE_S, self._upstream.failover.suspect)
         try:

@@ -8,7 +8,7 @@ connected to a member.
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from typing import Any, Final, cast
 
 from google.protobuf.message import DecodeError
 
@@ -87,7 +87,7 @@ class SharedHints:
             endpoint = await caller.take(caller.order())
             try:
                 await caller.connect(endpoint, caller.settings.dial_timeout_s)
-                stream = caller.open_server_stream(endpoint, method, Encoded(self.request))
+                stream = caller.open_server_stream(endpoint, method, cast(Any, Encoded(self.request)))
                 try:
                     while True:
                         hint = self._namespace.response(HINTS.path, await stream.read(None))

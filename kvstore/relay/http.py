@@ -95,7 +95,7 @@ class RelayHttp(LazyHttp):
         `reason` field says how stale the cached data is."""
         try:
             await self._relay.upstream.default.get(b"health")
-        except (NoUserName, PermissionDenied):
+        except NoUserName, PermissionDenied:
             pass  # The cluster responded, and only requires authentication.
         except ClientError as error:
             disconnected_s = self._relay.pool.disconnected_s

@@ -79,5 +79,5 @@ def _member(value: bytes) -> Member:
         entry = json.loads(value)
         name = json.loads(entry.get("Metadata") or "{}").get("name", "")
         return Member(name=name, clientURLs=[entry["Addr"]])
-    except (ValueError, KeyError, AttributeError, TypeError):
+    except ValueError, KeyError, AttributeError, TypeError:
         return Member()

@@ -7,9 +7,11 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
+from google.protobuf.message import Message
+
 from kvstore import log
 from kvstore.client import Client, ClientError
-from kvstore.client.rpc.methods import Method, Request, Response
+from kvstore.client.rpc.methods import Method
 from kvstore.client.transport.stream import Stream
 from kvstore.relay.failover import Failover
 from kvstore.relay.token_refresh import REFRESH_INTERVAL_S, TokenRefresh
@@ -50,7 +52,7 @@ def as_client_error(problem: Exception) -> ClientError:
     return ClientError("kvstore: internal error; the proxy's log has more", code=Status.INTERNAL)
 
 
-async def open_stream(
+async def open_stream[Request: Message, Response: Message](
     client: Client,
     method: Method[Request, Response],
     metadata: Metadata = (),

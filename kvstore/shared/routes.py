@@ -26,7 +26,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 ROUTES_ROOT = "/kvstore/routes/"
 CLAIM_VALUE = b'{"version":1}'
@@ -179,14 +179,11 @@ def parse_claim(key: bytes, create_revision: int, lease: int = 0) -> Claim:
     return Claim(service, route, create_revision, lease != 0)
 
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 _WIDTH = 64
 _EMPTY: list[list[dict[Any, Any]]] = [[{}] * _WIDTH] * _WIDTH
 
 
-class _PersistentMap(Generic[K, V]):
+class _PersistentMap[K, V]:
     """Maps keys to values other than None, in no particular order. The map is immutable, and its versions share their
     unchanged parts, so that deriving and comparing versions is cheap.
 

@@ -91,7 +91,7 @@ def _obstacle() -> str:
             capture_output=True,
             check=True,
         )
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return f"user {USER_ID} cannot run kvstore with {sys.executable}: install both where all users can read them"
     return ""
 

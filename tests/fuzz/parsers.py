@@ -60,7 +60,7 @@ class Parser:
             if site not in self.rejection_sites:
                 self.rejection_sites.add(site)
                 self.samples.append(data)
-        except (Exception, TooSlow):
+        except Exception, TooSlow:
             return traceback.format_exc(limit=-6)
         return ""
 

@@ -15,7 +15,6 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from dataclasses import dataclass, field
 from pathlib import Path
 from time import time
-from typing import TypeVar
 
 from kvstore.client import Client, ClientError
 from kvstore.shared.shares import TrafficSplit, encode_share, share_key
@@ -257,11 +256,8 @@ class Demo:
         return {"KVCTL_ENDPOINTS": ",".join(self.cluster.endpoints), "PYTHONUNBUFFERED": "1"}
 
 
-Load = TypeVar("Load", RequestLoad, WriteLoad)
-
-
 @asynccontextmanager
-async def _running(load: Load) -> AsyncIterator[Load]:
+async def _running[Load: (RequestLoad, WriteLoad)](load: Load) -> AsyncIterator[Load]:
     task = asyncio.ensure_future(load.run())
     try:
         yield load

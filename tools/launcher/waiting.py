@@ -6,17 +6,16 @@ import asyncio
 import inspect
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 0.01
 
-T = TypeVar("T")
 Description = str | Callable[[], str]
 """What is awaited, for the error message. A function is called after the timeout, so it can report the last state."""
 
 
-def wait_for(condition: Callable[[], T | None], what: Description = "", timeout_s: float = TIMEOUT_S) -> T:
+def wait_for[T](condition: Callable[[], T | None], what: Description = "", timeout_s: float = TIMEOUT_S) -> T:
     """Calls the condition until it returns a true value, and returns that value. Raises AssertionError on timeout."""
     deadline = time.monotonic() + timeout_s
     while not (value := condition()):

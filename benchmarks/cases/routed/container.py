@@ -139,7 +139,7 @@ def first_response(pebble: Pebble, product: Process, host: str = HOST) -> float:
                 body = response.read()
                 if response.status == 200:
                     return float(body)
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 client.close()
                 time.sleep(3 * POLL_S)  # Handshakes take more CPU time than requests.
             time.sleep(POLL_S)

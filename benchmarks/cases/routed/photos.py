@@ -66,7 +66,7 @@ async def visit(port: int, address: str, photo_count: int) -> bool:
                     received_bytes += len(event.data)
                 elif isinstance(event, ngh2.StreamClosed):
                     open_count -= 1
-    except (OSError, ngh2.NGH2Error):
+    except OSError, ngh2.NGH2Error:
         return False
     finally:
         writer.transport.abort()

@@ -11,9 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from enum import Enum, auto
 from random import Random
-from typing import NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 
 class Verb(Enum):
@@ -125,7 +123,7 @@ def generate(seed: int, count: int = RECORDED_REQUESTS) -> Iterator[Wave]:
         yield Wave(CONCURRENCY[number * 7 % len(CONCURRENCY)], requests)  # 7 mixes low and high values
 
 
-def _deck(weights: Mapping[T, int], count: int, random: Random) -> list[T]:
+def _deck[T](weights: Mapping[T, int], count: int, random: Random) -> list[T]:
     """Returns about `count` items in random order, in the proportions of their weights."""
     scale = count / sum(weights.values())
     deck = [item for item, weight in weights.items() for _ in range(round(weight * scale))]

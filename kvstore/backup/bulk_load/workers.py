@@ -89,7 +89,7 @@ class Workers:
     def _receive(self, worker: Connection) -> Any:
         try:
             result = worker.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             status = self._processes[worker].popen.wait()
             reason = f"exited with status {status}" if status >= 0 else f"was killed by signal {-status}"
             advice = ": is there enough memory?" if status == -signal.SIGKILL else ""

@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -18,7 +18,6 @@ from kvstore.cli.options import INT64, Command, CommandGroup, Settings, flag, sw
 from kvstore.cli.run import WRONG_LOGIN, At, ask, read_without_client, with_client, write
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 
-Result = TypeVar("Result")
 SLOW_AFTER_S = 0.5
 """Seconds after which the responses so far are printed, without waiting for the remaining servers."""
 LEADER_WITHIN_S = 1.0
@@ -220,7 +219,7 @@ async def _alarm_text(at: At, target: Endpoint) -> str:
     return f"Active Alarm(s): {names}" if names else ""
 
 
-def _ask_each(
+def _ask_each[Result](
     settings: Settings,
     cluster: bool,
     query: Callable[[At, Endpoint], Awaitable[Result]],
@@ -275,7 +274,7 @@ async def _targets(client: aio.Client, cluster: bool) -> Sequence[Endpoint]:
     try:
         limit_s = min(LEADER_WITHIN_S, client.caller.settings.timeout_s)
         member_list = await members_of(client, timeout_s=limit_s)
-    except (aio.NoLeader, aio.RequestTimeout):
+    except aio.NoLeader, aio.RequestTimeout:
         # These commands are used to diagnose a missing leader, so any member's list is good enough.
         member_list = await members_of(client, linearizable=False)
     return parse_endpoints([url for member in member_list.members for url in member.clientURLs])

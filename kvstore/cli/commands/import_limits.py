@@ -15,7 +15,7 @@ async def check_quotas(client: aio.Client, changes: Sequence[Change]) -> None:
     """Raises CommandFailed if the changes exceed a quota on a prefix that the user may read."""
     try:
         quotas = await client.quotas() if changes else []
-    except (aio.Unimplemented, aio.PermissionDenied):  # etcd has no quotas on prefixes.
+    except aio.Unimplemented, aio.PermissionDenied:  # etcd has no quotas on prefixes.
         return
     for quota in quotas:
         changes_in_prefix = [change for change in changes if change.key.startswith(quota.prefix)]

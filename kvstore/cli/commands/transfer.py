@@ -177,7 +177,7 @@ def import_(settings: Settings, file: str, prefix: str, dry_run: bool, include_s
         system_keys.check_remainder(bool(values))
         with progress(of_bytes=False) as advance:
             changes = with_client(settings, partial(run, values=values, advance=advance))
-    except (CommandFailed, KeyboardInterrupt):
+    except CommandFailed, KeyboardInterrupt:
         if outcome.written or outcome.unknown:
             click.echo(
                 f"Wrote at least {counted_keys(outcome.written)}; import again to write the rest.", err=True
@@ -235,7 +235,7 @@ async def _read_keys(client: aio.Client, keys: Sequence[bytes]) -> list[aio.KeyV
     """Reads exactly these keys, because a range could include many others, or some that the user may not read."""
     try:
         result = await throttled(partial(client.txn, success=[aio.Op.get(key) for key in keys]))
-    except (aio.TooManyOperations, aio.RequestTooLarge):
+    except aio.TooManyOperations, aio.RequestTooLarge:
         if not (middle := len(keys) // 2):
             raise
         return await _read_keys(client, keys[:middle]) + await _read_keys(client, keys[middle:])

@@ -117,7 +117,7 @@ def _contexts(environment: Mapping[str, str]) -> tuple[str, dict[str, dict[str, 
         elif context_file.is_required(environment) or (os.path.exists(path) and path != os.devnull):
             raise Unusual  # The file is missing, or is a pipe, which can be read only once.
         return context_file.read_simple(content)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise Unusual from None
 
 

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from kvstore.cli.failures import bad_arguments
 from kvstore.cli.options.settings import Settings
 from kvstore.cli.options.value_types import DURATION
-
-Result = TypeVar("Result")
 
 
 def one_of(*words: str) -> Callable[[click.Context, click.Parameter, str], list[str]]:
@@ -57,7 +55,9 @@ def duration(name: str, default: str, text: str) -> Callable[[Any], Any]:
     return setting(name, DURATION, default, text)
 
 
-def takes(metavar: str, count_error: str = "") -> Callable[[Callable[..., Result]], Callable[..., Result]]:
+def takes[Result](
+    metavar: str, count_error: str = ""
+) -> Callable[[Callable[..., Result]], Callable[..., Result]]:
     """Returns a decorator for a command's function, which then receives Settings, one argument for each word of
     `metavar`, and the flags by name. `count_error` is the error message for the wrong number of arguments. If
     `count_error` is empty, the arguments are ignored."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from kvstore.client.recipes import election, singleton
 from kvstore.client.recipes._job import Job
@@ -21,9 +21,6 @@ from kvstore.client.threads import _shutdown
 from kvstore.client.threads.cancellation import Resumable
 from kvstore.client.threads.owners import stack_of
 from kvstore.client.values import ValueClient
-
-T = TypeVar("T")
-Given = ParamSpec("Given")
 
 
 class RecipeMethods(ValueClient):
@@ -105,7 +102,7 @@ class RecipeMethods(ValueClient):
         return Leadership(self, name, value, ttl_s=ttl_s, timeout_s=timeout_s)
 
     @takes_seconds
-    async def run_as_leader(
+    async def run_as_leader[T](
         self,
         name: Key,
         function: Callable[[Leadership], Awaitable[T]],
@@ -184,7 +181,7 @@ class RecipeMethods(ValueClient):
         return Job(lambda: self.leadership(name, value, ttl_s=ttl_s), function, period_s)
 
     @takes_seconds
-    def exclusive(
+    def exclusive[**Given, T](
         self, name: Key, *, ttl_s: float = 10, timeout_s: float | None = 0
     ) -> Callable[[Callable[Given, Awaitable[T]]], Callable[Given, Coroutine[Any, Any, T | None]]]:
         """Returns a decorator for a function whose calls must not overlap, in any process.

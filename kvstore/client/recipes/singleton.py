@@ -7,7 +7,7 @@ import functools
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from kvstore.client.arguments import to_text
 from kvstore.client.errors import ClientError, LeaseLost, LeaseNotFound, OutcomeUnknown
@@ -16,9 +16,6 @@ from kvstore.client.recipes.leased import Leased
 from kvstore.client.recipes.lock import Lock
 from kvstore.client.threads.cancellation import spawn
 from kvstore.shared.backoff import Backoff
-
-T = TypeVar("T")
-Given = ParamSpec("Given")
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +54,7 @@ def log_skipped(lock: Leased) -> None:
     log.info("skipping a call, because another one holds the lock %r", to_text(lock._name))
 
 
-async def run_as_leader(leadership: Leadership, function: Callable[[Leadership], Awaitable[T]]) -> T:
+async def run_as_leader[T](leadership: Leadership, function: Callable[[Leadership], Awaitable[T]]) -> T:
     """Implements Client.run_as_leader()."""
     campaigns = Campaigns(leadership)
     while True:
@@ -69,7 +66,7 @@ async def run_as_leader(leadership: Leadership, function: Callable[[Leadership],
             await asyncio.sleep(campaigns.pause_s(error))
 
 
-def exclusive(
+def exclusive[**Given, T](
     new_lock: Callable[[], Lock], function: Callable[Given, Awaitable[T]]
 ) -> Callable[Given, Coroutine[Any, Any, T | None]]:
     """Implements Client.exclusive()."""
@@ -92,7 +89,7 @@ def exclusive(
     return guarded
 
 
-async def _while_held(lock: Leased, work: Callable[[], Awaitable[T]]) -> T:
+async def _while_held[T](lock: Leased, work: Callable[[], Awaitable[T]]) -> T:
     """Awaits the work. If the lock is lost first, cancels the work, waits for it to end, and raises LeaseLost. The work
     runs in the caller's task, and therefore inside the caller's `with` block."""
 

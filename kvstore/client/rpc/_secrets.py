@@ -6,12 +6,10 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
-
-Function = TypeVar("Function", bound=Callable[..., Any])
+from typing import Any, cast
 
 
-def handles_password(function: Function) -> Function:
+def handles_password[Function: Callable[..., Any]](function: Function) -> Function:
     """A decorator for a function that receives or reads a password. The traceback of an exception ends at the call of
     the function, and does not have its arguments."""
 

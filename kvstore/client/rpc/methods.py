@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from google.protobuf.message import Message
 
@@ -15,18 +14,17 @@ from kvstore.pb.certificates_pb2 import CertificatesStatusRequest, CertificatesS
 from kvstore.pb.overview_pb2 import ClientsRequest, ClientsResponse
 from kvstore.pb.readiness_pb2 import AnnounceRequest, AnnounceResponse, Hint, HintsRequest
 
-Request = TypeVar("Request", bound=Message)
-Response = TypeVar("Response", bound=Message)
-
 
 @dataclass(frozen=True)
-class Method(Generic[Request, Response]):
+class Method[Request: Message, Response: Message]:
     path: str
     request: type[Request]
     response: type[Response]
 
 
-def etcd(name: str, request: type[Request], response: type[Response]) -> Method[Request, Response]:
+def etcd[Request: Message, Response: Message](
+    name: str, request: type[Request], response: type[Response]
+) -> Method[Request, Response]:
     return Method(f"/etcdserverpb.{name}", request, response)
 
 

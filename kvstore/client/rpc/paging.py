@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from kvstore.client.errors import ClientError
 
@@ -30,9 +30,6 @@ class Page(Protocol):
     def more(self) -> bool: ...
 
 
-AnyPage = TypeVar("AnyPage", bound=Page)
-
-
 class PageSize:
     """The number of keys to request next, which adapts to the size of the previous page."""
 
@@ -56,7 +53,7 @@ class PageSize:
         return True
 
 
-async def read_pages(
+async def read_pages[AnyPage: Page](
     read: Callable[[bytes, int], Awaitable[AnyPage]], start: bytes, size: PageSize
 ) -> AsyncIterator[AnyPage]:
     """Yields the pages of a range that begins at `start`. `read` receives the first key and the limit of a page."""

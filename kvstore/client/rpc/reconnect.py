@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientError, RequestTimeout
 from kvstore.client.rpc.caller import Caller
-
-T = TypeVar("T")
 
 CONNECT_TIMEOUT_MIN_S = 2.0
 """The least number of seconds for connecting and logging in. A login can take longer than a short dial timeout."""
@@ -18,7 +15,7 @@ LOGIN_TIMEOUT_MAX_S = 8.0
 client that gives up too early loses its place in that queue."""
 
 
-async def reconnecting(
+async def reconnecting[T](
     caller: Caller,
     use: Callable[[Endpoint], Awaitable[T]],
     pause: Callable[[dict[Endpoint, ClientError]], Awaitable[None]],

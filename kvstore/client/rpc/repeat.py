@@ -4,15 +4,13 @@ effect after later writes. Usually a transaction's condition ensures this."""
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from kvstore.client.errors import OutcomeUnknown
 
-T = TypeVar("T")
 ATTEMPTS_MAX = 5
 
 
-async def until_known(write: Callable[[], Awaitable[T]]) -> T:
+async def until_known[T](write: Callable[[], Awaitable[T]]) -> T:
     """Retries the write while its outcome is unknown, for example because the leader failed while processing it. Raises
     OutcomeUnknown after ATTEMPTS_MAX attempts, each of which can take the client's `timeout_s`."""
     for _ in range(ATTEMPTS_MAX - 1):

@@ -127,5 +127,5 @@ def context_source(path: str, name: str, given: Mapping[str, str]) -> Source | N
         return None
     try:
         return ContextSource(path, name, given)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

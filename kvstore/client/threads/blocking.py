@@ -11,16 +11,10 @@ import inspect
 import re
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, Protocol, Self, cast, overload
 
 from kvstore.client.requests import Key
 from kvstore.client.threads.background_loop import call, iterate, run
-
-T = TypeVar("T")
-Given = ParamSpec("Given")
-Of = TypeVar("Of")  # the asynchronous class that is wrapped
-Entered = TypeVar("Entered", bound=AbstractAsyncContextManager[Any])
-Made = TypeVar("Made")  # the synchronous class that made() returns
 
 
 class LookupWithDefault(Protocol):
@@ -34,7 +28,7 @@ class LookupWithDefault(Protocol):
     def __call__(self, key: Key, default: bytes | None = None) -> bytes | None: ...
 
 
-class Blocking(Generic[Of]):
+class Blocking[Of]:
     """The base class of the synchronous classes. `_of` is the asynchronous object that does the work."""
 
     def __init__(self, of: Of) -> None:
@@ -55,7 +49,7 @@ def _synchronous(text: str | None) -> str | None:
     return text and re.sub(r"\b(async|await) ", "", text)
 
 
-class BlockingContext(Blocking[Entered]):
+class BlockingContext[Entered: AbstractAsyncContextManager[Any]](Blocking[Entered]):
     """A synchronous wrapper of an asynchronous context manager."""
 
     def __enter__(self) -> Self:
@@ -69,14 +63,14 @@ class BlockingContext(Blocking[Entered]):
         run(self._of.__aexit__(*raised))
 
 
-def shown(attribute: Callable[[Any], T]) -> T:
+def shown[T](attribute: Callable[[Any], T]) -> T:
     """Returns a property that reads the given property of the asynchronous object."""
     read = cast(property, attribute).fget
     assert read is not None, "a property can be read"
     return cast(T, property(functools.wraps(read)(lambda self: read(self._of))))
 
 
-def awaited(
+def awaited[**Given, T](
     method: Callable[Concatenate[Any, Given], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, Given], T]:
     """Returns a synchronous method that waits for the result of the coroutine method."""
@@ -88,7 +82,7 @@ def awaited(
     return wrapper
 
 
-def iterated(
+def iterated[**Given, T](
     method: Callable[Concatenate[Any, Given], AsyncIterator[T]],
 ) -> Callable[Concatenate[Any, Given], Iterator[T]]:
     """Returns a synchronous method that iterates over the items of the asynchronous iterator."""
@@ -103,7 +97,7 @@ def iterated(
     return wrapper
 
 
-def made(
+def made[**Given, Of, Made](
     method: Callable[Concatenate[Any, Given], Of], kind: Callable[[Of], Made]
 ) -> Callable[Concatenate[Any, Given], Made]:
     """Returns a synchronous method that wraps the result of `method` in the synchronous class `kind`."""

@@ -10,11 +10,9 @@ import asyncio
 import os
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.client.threads.turns import Turn
-
-T = TypeVar("T")
 
 GRACE_S = 0.5
 """Seconds for which a canceled caller waits for its cleanup. That suffices if the store is reachable. Otherwise the
@@ -25,7 +23,7 @@ _running: set[asyncio.Task[Any]] = set()
 finalization of the parent's tasks."""
 
 
-def spawn(coroutine: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+def spawn[T](coroutine: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
     """Starts a task that the caller may abandon. Its exception is not logged if nobody retrieves it."""
     task = asyncio.create_task(coroutine, name=name)
     _running.add(task)
@@ -60,7 +58,7 @@ async def stop(*tasks: asyncio.Task[Any]) -> None:
         await asyncio.wait(local)
 
 
-async def race(*coroutines: Coroutine[Any, Any, T]) -> T:
+async def race[T](*coroutines: Coroutine[Any, Any, T]) -> T:
     """Runs the coroutines concurrently until one ends, and stops the others. Returns its result or raises its
     exception. If several end together, the first in the argument list counts."""
     tasks = [spawn(coroutine) for coroutine in coroutines]
@@ -85,7 +83,7 @@ async def finish(cleanup: Coroutine[Any, Any, None], wait_s: float | None = None
         task.result()
 
 
-async def take(operation: Coroutine[Any, Any, T], undo: Callable[[T], Awaitable[object]]) -> T:
+async def take[T](operation: Coroutine[Any, Any, T], undo: Callable[[T], Awaitable[object]]) -> T:
     """Runs an operation that acquires something in the store, such as a lease or a queue's value. If the caller is
     canceled, the operation still runs to its end, and `undo` receives the result."""
     task = spawn(operation)
@@ -100,7 +98,7 @@ async def take(operation: Coroutine[Any, Any, T], undo: Callable[[T], Awaitable[
         raise
 
 
-class Resumable(AsyncIterator[T]):
+class Resumable[T](AsyncIterator[T]):
     """An iterator that tasks can share, and that loses no item if a read is canceled. A bare asynchronous generator
     would end at the first cancellation."""
 
@@ -144,5 +142,5 @@ class Resumable(AsyncIterator[T]):
             cancel_from_any_thread(self._reading)
 
 
-async def _next(items: AsyncIterator[T]) -> T:
+async def _next[T](items: AsyncIterator[T]) -> T:
     return await anext(items)

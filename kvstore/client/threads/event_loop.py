@@ -8,9 +8,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class EventLoop(asyncio.SelectorEventLoop):
@@ -34,7 +32,7 @@ def _start_daemon(function: Callable[[], object]) -> None:
     threading.Thread(target=function, name="kvstore lookup", daemon=True).start()
 
 
-async def in_thread(function: Callable[[], T]) -> T:
+async def in_thread[T](function: Callable[[], T]) -> T:
     """Calls a blocking function, such as a DNS lookup, on a new thread. This replaces the event loop's executor, which
     rejects all work once the main thread has returned."""
     loop = asyncio.get_running_loop()

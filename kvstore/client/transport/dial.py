@@ -232,7 +232,7 @@ async def _speaks_plaintext(endpoint: Endpoint) -> bool:
             with await first_of(await _addresses(endpoint)) as sock:
                 await loop.sock_sendall(sock, PREFACE)
                 first_bytes = await loop.sock_recv(sock, len(_TLS_ALERT))
-    except (OSError, DialFailed, TimeoutError):
+    except OSError, DialFailed, TimeoutError:
         return False
     return first_bytes not in (b"", _TLS_ALERT)
 
@@ -249,7 +249,7 @@ async def _speaks_tls(endpoint: Endpoint) -> bool:
             cast(asyncio.Transport, transport).abort()
     except ssl.SSLError as error:
         return "_ALERT_" in str(error.reason)
-    except (OSError, DialFailed, TimeoutError):
+    except OSError, DialFailed, TimeoutError:
         return False
     else:
         return True

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Generic
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientError, ConnectionLost, RequestTimeout, from_ending
-from kvstore.client.rpc.methods import Method, Request, Response
+from kvstore.client.rpc.methods import Method
 from kvstore.client.rpc.permissions import advise
 from kvstore.client.transport.channel import Channel
 from kvstore.client.transport.connection import Connection
@@ -20,7 +19,7 @@ from kvstore.client.transport.replies import Ending
 from kvstore.rpc import Status
 
 
-class Stream(Generic[Request, Response]):
+class Stream[Request: Message, Response: Message]:
     """A streaming RPC, for one reader and one writer at a time. Canceling a read loses no message, because the message
     is kept for the next read. Unread messages apply backpressure to the server, so memory stays bounded."""
 

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Generic
+from google.protobuf.message import Message
 
 from kvstore import errors
 from kvstore.errors import status_of
-from kvstore.member.api.guard import M, decoded
+from kvstore.member.api.guard import decoded
 from kvstore.rpc import Status, StreamCall
 
 
-class ServerStream(Generic[M]):
+class ServerStream[M: Message]:
     """Decodes requests and closes the stream on errors. Subclasses define `kind` (the request type) and begin()."""
 
     kind: type[M]

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from typing import TypeVar
 
 from kvstore import errors
 from kvstore.errors import status_of
@@ -17,7 +16,6 @@ from kvstore.rpc import StreamCall, StreamHandler, StreamOpener, UnaryCall
 MESSAGE_OVERHEAD_BYTES = 64
 """The bytes that Python needs for a buffered message in addition to its size. A larger charge would fail a
 reconnecting client that sends thousands of watches or renewals without waiting for a response."""
-S = TypeVar("S")
 NEEDS_NO_LEADER = frozenset(
     (
         "/etcdserverpb.Auth/Authenticate",
@@ -80,7 +78,7 @@ class StreamWrapper:
             self._call.finish(status, text)
 
 
-OpenStreams = weakref.WeakKeyDictionary[S, None]
+type OpenStreams[S] = weakref.WeakKeyDictionary[S, None]
 """The open streams of one kind, in the order in which they were opened. Closed streams drop out automatically."""
 
 

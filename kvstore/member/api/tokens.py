@@ -154,7 +154,7 @@ class JwtTokens:
 
         try:
             claims = json.loads(self.signatures.decode(token, self.verify_key, [self.method]))
-        except (jwt.PyJWTError, ValueError, RecursionError):
+        except jwt.PyJWTError, ValueError, RecursionError:
             raise errors.InvalidAuthToken from None
         if not isinstance(claims, dict):
             raise errors.InvalidAuthToken

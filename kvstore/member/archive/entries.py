@@ -146,7 +146,7 @@ def decode_blocks(blocks: Iterable[bytes]) -> Iterator[Stamped]:
                 index, term, kind, time_ms, is_uncertain, length = _RECORD.unpack_from(block, at)
                 at += _RECORD.size + length
                 entry = Entry(index, term, block[at - length : at], EntryKind(kind))
-            except (struct.error, ValueError):
+            except struct.error, ValueError:
                 raise Corrupt("a record is invalid") from None
             yield Stamped(entry, time_ms, is_uncertain)
 

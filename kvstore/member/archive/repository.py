@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.member.archive import format as files
 from kvstore.member.archive.entries import Stamped, decode_blocks, decode_format_1_blocks
@@ -17,7 +17,6 @@ from kvstore.member.archive.layout import File, History, Segment, histories, nam
 from kvstore.member.archive.store_ids import store_ids
 from kvstore.member.archive.stores import NotFound, Store
 
-AnyFile = TypeVar("AnyFile", bound=File)
 COMPARED_SEGMENTS: Final = 3
 """Two histories are compared in this many pairs of overlapping segments, starting with the newest. Logs that have
 diverged never agree again, so the newest pair is usually enough. More are needed if that pair overlaps only in an entry
@@ -231,7 +230,9 @@ class Repository:
                 on_bad(error)
         return min(conflicts, default=None)
 
-    def write(self, history_id: str, file: AnyFile, header: Header, blocks: Iterable[bytes]) -> AnyFile:
+    def write[AnyFile: File](
+        self, history_id: str, file: AnyFile, header: Header, blocks: Iterable[bytes]
+    ) -> AnyFile:
         """Stores a new file, and returns it with its name and size."""
         name, size = name_of(file), 0
         path = f"{history_id}/{name}"

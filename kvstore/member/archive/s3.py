@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from datetime import timedelta
 from itertools import chain
-from typing import Any, BinaryIO, Final, NamedTuple, TypeVar, cast
+from typing import Any, BinaryIO, Final, NamedTuple, cast
 
 import obstore
 from obstore.exceptions import BaseError
@@ -46,8 +46,6 @@ LIST_ATTEMPTS: Final = 3
 _SMALL_BODY_BYTES: Final = 64 << 10
 """A request body up to this size gets no additional time for its upload."""
 _RANGE_NOT_SATISFIABLE: Final = 416
-
-_T = TypeVar("_T")
 
 
 class _RequestFailed(StoreFailed):
@@ -108,7 +106,7 @@ class Bucket:
     def open(self, path: str) -> Iterator[BinaryIO]:
         download = _Download(self._client(), path)
 
-        def with_retries(step: Callable[[], _T]) -> _T:
+        def with_retries[T](step: Callable[[], T]) -> T:
             try:
                 return self._retrying("read", path, step)
             except _RequestFailed as error:
@@ -273,7 +271,7 @@ class Bucket:
         )
         return client
 
-    def _retrying(self, verb: str, path: str, attempt: Callable[[], _T]) -> _T:
+    def _retrying[T](self, verb: str, path: str, attempt: Callable[[], T]) -> T:
         """Calls `attempt` until it succeeds, fails permanently, or has been failing for the retry period."""
         started, first_failure, backoff = time.monotonic(), math.inf, Backoff(FIRST_WAIT_S, LONGEST_WAIT_S)
         while True:

@@ -65,7 +65,7 @@ class HostService:
     async def _forward(self, call: UnaryCall, caller: str, data: bytes) -> None:
         try:
             status, response = await channel.ask(self._socket_path, caller, data)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             status, response = (
                 Status.UNAVAILABLE,
                 b"kvstore: the agent of this member's host does not respond",

@@ -68,7 +68,7 @@ def addresses(host: str) -> frozenset[str]:
         return frozenset(
             str(address[0]) for *_, address in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         )
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return frozenset()
 
 

@@ -22,7 +22,7 @@ import re
 from collections import Counter
 from dataclasses import dataclass, field, fields
 from datetime import datetime
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from kvstore.shared.instance import format_time
 
@@ -108,9 +108,6 @@ class Preference:
     authority: str = ""
 
 
-Record = TypeVar("Record", Certificate, Order, Account, Preference)
-
-
 class Site(NamedTuple):
     """A host name together with the CA that certifies it."""
 
@@ -150,7 +147,7 @@ def covering_names(host: str) -> tuple[str, ...]:
     return (host, f"*.{parent}") if dot and label not in ("", "*") else (host,)
 
 
-def encode(record: Record) -> bytes:
+def encode[Record: (Certificate, Order, Account, Preference)](record: Record) -> bytes:
     """Returns a record's value in the store."""
     document: dict[str, Any] = {"version": VERSION}
     for attribute in fields(record):
@@ -162,11 +159,11 @@ def encode(record: Record) -> bytes:
     return json.dumps(document, separators=(",", ":")).encode()
 
 
-def decode(kind: type[Record], value: bytes) -> Record:
+def decode[Record: (Certificate, Order, Account, Preference)](kind: type[Record], value: bytes) -> Record:
     """Returns the record with this value. Raises ValueError."""
     try:
         document = json.loads(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("the value is not JSON") from None
     if not isinstance(document, dict) or "version" not in document:
         raise ValueError("the value is not a JSON object with a version")
@@ -188,7 +185,7 @@ def _parse_time(text: object) -> int:
     return round(moment.timestamp() * 1000)
 
 
-class Stored(NamedTuple, Generic[Record]):
+class Stored[Record: (Certificate, Order, Account, Preference)](NamedTuple):
     """A record with the revision at which it was last written."""
 
     record: Record

@@ -68,7 +68,7 @@ class LocalProxy:
         """Returns whether the store shows an instance of this host as ready. Raises ClientError."""
         try:
             stored = [decode(kv.key, kv.value) for kv in (await self._client.get(instance.key)).kvs]
-        except (InvalidInstance, PermissionDenied):
+        except InvalidInstance, PermissionDenied:
             return False
         return any(one.is_ready and (one.host, one.name) == (instance.host, instance.name) for one in stored)
 

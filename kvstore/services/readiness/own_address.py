@@ -43,7 +43,7 @@ def local_host(endpoint: str) -> str:
         with socket.socket(family, socket.SOCK_DGRAM) as udp:
             udp.connect(destination)
             source = str(udp.getsockname()[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return LOOPBACK
     return f"[{source}]" if ":" in source else source
 
@@ -58,7 +58,7 @@ async def resolve(host: str) -> list[str]:
     """Returns the IP addresses of a host; none if its name cannot be resolved."""
     try:
         results = await look_up(host, None, socket.SOCK_DGRAM)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return [str(address[0]) for *_, address in results if address[0] not in ("0.0.0.0", "::")]
 

@@ -221,7 +221,7 @@ def canonical_ip(host: str) -> str:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         ip = socket.inet_pton(family, host.partition("%")[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     if ip.startswith(_IPV4_MAPPED):
         return socket.inet_ntop(socket.AF_INET, ip[len(_IPV4_MAPPED) :])

@@ -71,7 +71,7 @@ def supervisor_arguments(pid: int) -> list[bytes]:
     try:
         parent = int(_stat_fields(os.getpgid(pid))[_PARENT])
         return Path(f"/proc/{parent}/cmdline").read_bytes().split(b"\0")
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return []
 
 

@@ -169,5 +169,5 @@ async def name_refusal(
 async def _lookup(resolve: Callable[[str], Any], query: str) -> list[str]:
     try:
         return list(await resolve(query))
-    except (OSError, ValueError):  # the name is unknown or invalid
+    except OSError, ValueError:  # the name is unknown or invalid
         return []

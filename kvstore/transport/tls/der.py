@@ -27,7 +27,7 @@ def read_der(path: str) -> tuple[bytes, ...]:
     try:
         with open(path, "rb") as file:
             return tuple(map(binascii.a2b_base64, _PEM.findall(file.read())))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ()
 
 
@@ -36,7 +36,7 @@ def first_to_expire(pem: bytes) -> tuple[float, str]:
     ValueError."""
     try:
         return min(_read_certificate(binascii.a2b_base64(body)) for body in _PEM.findall(pem))
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise ValueError("expected X.509 certificates in PEM format") from None
 
 

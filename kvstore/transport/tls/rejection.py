@@ -47,7 +47,7 @@ class Rejection(asyncio.Protocol):
         elif self._received.startswith(h2.PREFACE):
             try:
                 self._read_frames()
-            except (hpack.HPACKError, IndexError):
+            except hpack.HPACKError, IndexError:
                 self._transport.abort()
         elif not self._parsed_bytes and not h2.PREFACE.startswith(self._received):
             self._parsed_bytes = len(self._received)

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
 
-T = TypeVar("T")
 Stamp = tuple[int, int, int] | None  # inode, size and modification time; None if the file is missing
 
 
-class ReloadableValue(Generic[T]):
+class ReloadableValue[T]:
     """Caches the result of `load` until one of the files changes. If a reload fails, the previous value stays in use
     and every later call retries."""
 

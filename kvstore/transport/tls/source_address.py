@@ -15,13 +15,10 @@ import contextlib
 import ipaddress
 import socket
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 LOOKUP_TIMEOUT_S = 1.0
 """The seconds for resolving both members' names, which is as long as a dial may take."""
 _ANY_PORT = 9
-
-T = TypeVar("T")
 
 
 class SourceChoice:
@@ -32,7 +29,7 @@ class SourceChoice:
         self._prefers_own: dict[tuple[str, int], bool] = {}
         self._reached: set[tuple[str, int]] = set()  # the peers whose last dial has succeeded
 
-    async def dial(self, host: str, port: int, attempt: Callable[[str], Awaitable[T]]) -> T:
+    async def dial[T](self, host: str, port: int, attempt: Callable[[str], Awaitable[T]]) -> T:
         """Returns the first result of `attempt`, whose argument is the source address, or "" for the kernel's choice.
         Raises the OSError of an attempt if all fail."""
         if not self._own_hosts:

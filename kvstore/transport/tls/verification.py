@@ -142,7 +142,7 @@ class _OpenSsl:
 def _openssl() -> _OpenSsl | None:
     try:
         return _OpenSsl()
-    except (AttributeError, ImportError, OSError):
+    except AttributeError, ImportError, OSError:
         return None
 
 

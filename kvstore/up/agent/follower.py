@@ -73,7 +73,7 @@ class Follower:
         """Reads from the present endpoints, or else from all addresses at which the host has ever heard of a member."""
         try:
             return await self._read(client, state)
-        except (ClientError, Unavailable):
+        except ClientError, Unavailable:
             known = known_members.client_urls(self._files, state).union(self._newcomers)
             if found := await views.search(
                 self._dialed(known), self._certs, lambda each: self._read(each, state)

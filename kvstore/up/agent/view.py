@@ -86,7 +86,7 @@ async def search(urls: Iterable[str], certs: Path, read: Callable[[Client], Awai
         try:
             async with Client(url, certs_dir=certs, wait_for_endpoints=False, timeout_s=2) as client:
                 return await read(client)
-        except (ClientError, Unavailable, ValueError):
+        except ClientError, Unavailable, ValueError:
             return None
 
     views = await asyncio.gather(*map(ask, urls))

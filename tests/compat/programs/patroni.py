@@ -145,7 +145,7 @@ class Node:
     def try_insert(self, row):
         try:
             self.sql(f"INSERT INTO orders VALUES ({row})")
-        except (subprocess.CalledProcessError, subprocess.TimeoutExpired):
+        except subprocess.CalledProcessError, subprocess.TimeoutExpired:
             return False
         return True
 

@@ -38,7 +38,7 @@ async def write(client, user_name, outcomes, stop):
         try:
             await client.put(f"k/{user_name}/{number}", "v")
             outcomes.add((user_name, True))
-        except (errors.InvalidRequest, errors.PermissionDenied, errors.Unauthenticated):
+        except errors.InvalidRequest, errors.PermissionDenied, errors.Unauthenticated:
             outcomes.add((user_name, False))
 
 

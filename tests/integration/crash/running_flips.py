@@ -61,7 +61,7 @@ def queries(revision):
 def _run_query(query, keyspace, reader):
     try:
         return query(keyspace)
-    except (lmdb.Error, ValueError, IndexError):
+    except lmdb.Error, ValueError, IndexError:
         reader.renew()  # an error invalidates the LMDB transaction
         return None
 

@@ -163,7 +163,7 @@ def get_version(tls, port):
         try:
             connection.sendall(b"GET /version HTTP/1.1\r\nHost: peer\r\n\r\n")
             response = connection.recv(4096)
-        except (ssl.SSLEOFError, ConnectionResetError, BrokenPipeError):
+        except ssl.SSLEOFError, ConnectionResetError, BrokenPipeError:
             response = b""
     if not response:
         raise PeerClosed

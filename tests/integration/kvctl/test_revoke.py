@@ -87,7 +87,7 @@ def response(connection):
     try:
         connection.sendall(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n")
         return connection.recv(4096)
-    except (ConnectionError, ssl.SSLError):
+    except ConnectionError, ssl.SSLError:
         return b""
 
 

@@ -106,7 +106,7 @@ async def test_routers(endpoint, router, tmp_path):
         query = dns.message.make_query("good.svc.local", "A")
         try:
             return (await dns.asyncquery.udp(query, "127.0.0.1", 0.5, port)).answer
-        except (OSError, dns.exception.Timeout):
+        except OSError, dns.exception.Timeout:
             return False
 
     async def is_listed():

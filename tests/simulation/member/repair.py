@@ -208,7 +208,7 @@ class RepairingMember(SimulatedMember):
         target = f"{self.database}.mended-{self.simulator.next_order()}"
         try:
             salvage(self.database, target, may_lose=may_lose)
-        except (lmdb.Error, ValueError, IndexError):
+        except lmdb.Error, ValueError, IndexError:
             return ""
         return target
 

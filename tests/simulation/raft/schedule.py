@@ -162,7 +162,7 @@ class Schedule:
         def propose():
             try:
                 last = node.raw.propose_config(changes)
-            except (ProposalDropped, InvalidChange):
+            except ProposalDropped, InvalidChange:
                 return
             text = ", ".join(f"{change.kind.name.lower()} n{change.node}" for change in changes)
             self.simulator.trace(f"n{node.id}@{last.term} appends a membership change as {last}: {text}")

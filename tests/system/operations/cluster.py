@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from kvstore.client import ClientError, Unreachable
 from kvstore.client.sync import Client
@@ -27,8 +26,6 @@ PATIENCE_S = 10.0
 """The seconds for which the operator waits for a command while a link is slow."""
 POLL_S, POLL_MAX_S = 0.2, 3.0
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
 class Backup:
@@ -40,14 +37,14 @@ class Backup:
     is_full: bool
 
 
-def eventually(check: Callable[[], T], timeout_s: float = SETTLE_S) -> T:
+def eventually[T](check: Callable[[], T], timeout_s: float = SETTLE_S) -> T:
     """Repeats a check until it raises no Violation, and returns its result. The pauses grow, to save CPU time."""
     deadline, pause_s = time.monotonic() + timeout_s, POLL_S
     while True:
         is_last = time.monotonic() > deadline
         try:
             return check()
-        except (TwoClusters, LostWrite):
+        except TwoClusters, LostWrite:
             raise
         except Violation:
             if is_last:
@@ -85,7 +82,7 @@ class Cluster:
         """Runs a command that must succeed, and returns its stdout."""
         return self.despite_slow_links(lambda **limit: succeeded(host.kvctl(*words, **limit), host, *words))
 
-    def despite_slow_links(self, action: Callable[..., T]) -> T:
+    def despite_slow_links[T](self, action: Callable[..., T]) -> T:
         """Runs an action that may fail while a link is slow. It must then succeed while the link is fast."""
         slow = [host for host in self.running().values() if host.is_slow]
         if slow:
@@ -103,7 +100,7 @@ class Cluster:
             host.set_slow(False)
             self.ask(host, lambda client: client.get(ORDERS))
 
-    def ask(self, host: Host, request: Callable[[Client], T]) -> T:
+    def ask[T](self, host: Host, request: Callable[[Client], T]) -> T:
         """Sends a request of the application to one member, as soon as that member can process it."""
 
         def attempt() -> T:

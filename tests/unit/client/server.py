@@ -137,7 +137,7 @@ async def serving(*scripts, host="127.0.0.1", path="", context=None):
         tasks.add(task)
         try:
             await script(Peer(reader, writer))
-        except (asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError):
+        except asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError:
             pass  # the client left
         finally:
             running.open_connections -= 1

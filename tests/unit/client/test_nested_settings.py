@@ -146,10 +146,10 @@ def test_a_default_factory_that_fails_is_not_needed_if_the_keys_set_the_field():
 
 def test_qualifiers_of_a_typed_dict_apply_in_postponed_annotations():
     class Base(TypedDict, total=False):
-        host: "Required[str]"
+        host: Required[str]
 
     class Settings(Base):
-        port: "Annotated[NotRequired[int], 'note']"
+        port: Annotated[NotRequired[int], "note"]
 
     assert construct(Settings, {"host": b"a"}) == {"host": "a"}
     with pytest.raises(ValueError, match="missing value for host"):

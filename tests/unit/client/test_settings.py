@@ -7,7 +7,7 @@ import sys
 import types
 from dataclasses import dataclass, field, make_dataclass
 from pathlib import Path
-from typing import Generic, Literal, TypeVar
+from typing import Literal, TypeVar
 
 import pytest
 from hypothesis import given
@@ -181,7 +181,7 @@ def test_a_key_for_an_unresolved_parameter_of_a_plain_class_is_an_error(module):
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     workers: int = 1
     item: T | None = None
 

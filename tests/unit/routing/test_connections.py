@@ -226,7 +226,7 @@ async def test_one_service_leaves_descriptors_for_the_others(seed, monkeypatch):
             writer.write(request)
             try:
                 head = await read_head(reader)
-            except (ConnectionError, asyncio.IncompleteReadError):  # the burst exceeds the client's limit
+            except ConnectionError, asyncio.IncompleteReadError:  # the burst exceeds the client's limit
                 return 0
             statuses.add(head.split()[1])
             if b"Connection: close" in head:

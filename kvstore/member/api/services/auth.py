@@ -18,7 +18,6 @@ from google.protobuf.message import Message
 from kvstore import errors, log
 from kvstore.errors import fail
 from kvstore.member.api.context import Context, Custom, Reply, Then
-from kvstore.member.api.guard import M
 from kvstore.member.api.passwords import Passwords, Run
 from kvstore.member.api.tokens import JwtTokens
 from kvstore.member.commands import Kind
@@ -133,7 +132,7 @@ class AuthService:
 
     # Reads
 
-    def _read(self, kind: type[M], response: Callable[[M], Message]) -> UnaryMethod:
+    def _read[M: Message](self, kind: type[M], response: Callable[[M], Message]) -> UnaryMethod:
         context = self._context
 
         def read(call: UnaryCall, request: M) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -43,7 +43,6 @@ VERSIONS_BYTES: Final = 1 << 20
 """No more versions are added to a response once it holds this many bytes."""
 FIRST_REVISION: Final = 1
 """The revision of an empty store. No change has this revision."""
-Request = TypeVar("Request", pb.ChangesListRequest, pb.ChangesVersionsRequest)
 
 
 class ChangesService:
@@ -58,7 +57,7 @@ class ChangesService:
             "/kvstore.v1.Changes/Versions": self._method(pb.ChangesVersionsRequest, self._versions),
         }
 
-    def _method(
+    def _method[Request: (pb.ChangesListRequest, pb.ChangesVersionsRequest)](
         self, kind: type[Request], search: Callable[[UnaryCall, Request], Job[Message]]
     ) -> UnaryMethod:
         context = self._context

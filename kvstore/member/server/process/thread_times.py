@@ -14,6 +14,6 @@ def thread_times() -> tuple[float, float]:
         with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
             # The fields are the time on a CPU, the time on a run queue, and the number of time slices.
             waited_ns = int(file.read(100).split()[1])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         waited_ns = 0
     return time.process_time(), waited_ns / 1e9

@@ -133,7 +133,7 @@ class RepairHost:
                 return members
         try:
             return (await ask_cluster(self._config, self._security))[0].members
-        except (MemberFailed, ConfigError):
+        except MemberFailed, ConfigError:
             return ()
 
     def _hello(self, member: Member, channel: str) -> PeerHello:

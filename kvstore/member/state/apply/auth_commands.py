@@ -279,5 +279,5 @@ def _decode_password_hash(text: str) -> bytes:
     matches no password."""
     try:
         return base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return b""

@@ -278,7 +278,7 @@ def _read_reply(channel: socket.socket, path: str) -> int:
             if status != WORKING:
                 break
             log.info(text, percent=int(number), database=path)
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         text = "the storage process exited"
     if status != DAMAGED and (error_number := is_full(os.path.dirname(path))):
         text = os.strerror(error_number)

@@ -18,7 +18,7 @@ def are_many() -> bool:
     try:
         with open("/proc/self/statm", "rb", buffering=0) as file:
             pages = int(file.read(200).split()[2])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return False
     return pages * os.sysconf("SC_PAGE_SIZE") > MANY_BYTES
 

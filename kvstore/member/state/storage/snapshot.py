@@ -88,7 +88,7 @@ def read_value(path: str, number: int, key: bytes) -> bytes | None:
             return stored
     except lmdb.NotFoundError as error:
         raise NoTables(f"{path}: {error}") from error
-    except (lmdb.MemoryError, lmdb.DiskError):
+    except lmdb.MemoryError, lmdb.DiskError:
         raise  # these errors do not mean that the file is corrupt
     except lmdb.Error as error:
         raise BadSnapshot(f"{path}: {error}") from error

@@ -10,13 +10,12 @@ A key is looked up in three places, so that the lookup time does not depend on t
 from __future__ import annotations
 
 import bisect
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from kvstore.member.state.encoding.key_ranges import KeyRange, key_range, prefix_range
 
 BLOCK: Final = 32
 """A block is split when it has more than twice this many ranges."""
-Value = TypeVar("Value")
 
 
 class _Block:
@@ -28,7 +27,7 @@ class _Block:
         self.highest_end = max(ends) if all(ends) else b""
 
 
-class RangeMap(Generic[Value]):
+class RangeMap[Value]:
     """Associates values with ranges, which are given as in a request. A range may have a few values."""
 
     def __init__(self) -> None:

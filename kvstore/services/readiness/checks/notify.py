@@ -150,7 +150,7 @@ class NotifyProbe(Probe):
     def _on_readable(self) -> None:
         try:
             message, ancillary, _, _ = self._socket.recvmsg(MAX_MESSAGE_BYTES, _ANCILLARY_BYTES)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         pid = uid = -1
         for level, kind, data in ancillary:

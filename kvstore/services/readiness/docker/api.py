@@ -144,7 +144,7 @@ class _SocketResponse:
             await self._read()
         return self._status
 
-    async def body(self) -> AsyncGenerator[bytes, None]:
+    async def body(self) -> AsyncGenerator[bytes]:
         while self._parts or not self._is_complete:
             if not self._parts:
                 await self._read()

@@ -37,7 +37,7 @@ def read_claim(key: bytes, value: bytes) -> Listing:
     try:
         fields = json.loads(value)["origin"]
         origin = Origin(*(str(fields[name]) for name in Origin._fields))
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         origin = Origin()
     return Listing(claim.service, str(claim.route), origin)
 

@@ -360,5 +360,5 @@ def _queued_bytes(transport: asyncio.Transport) -> int:
         if _IS_MACOS:
             return int(sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE))
         return int.from_bytes(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0

@@ -120,7 +120,7 @@ class InstanceConnection(Connection):
                 sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO_OPTION, _TCP_INFO.size)
             )
             has_sent = any(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)))
-        except (OSError, ValueError, struct.error):
+        except OSError, ValueError, struct.error:
             return False
         # The SYN counts as one byte.
         return bool(state == _TCP_CLOSE and acknowledged == self._sent_before + 1) and (

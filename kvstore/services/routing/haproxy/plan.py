@@ -131,7 +131,7 @@ def parse_state(text: str, slots: str = DEFAULT_SLOTS) -> dict[str, Server]:
             name, admin, weight = row["srv_name"], int(row["srv_admin_state"]), int(row["srv_uweight"])
             address_name = f"{NAME_PREFIX}{row['srv_addr']}:{row['srv_port']}"
             health, agent = int(row.get("srv_check_state", 0)), int(row.get("srv_agent_state", 0))
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise UnreadableState(f"this line of the state: {line!r}") from None
         if name.startswith(NAME_PREFIX) or is_slot(name):
             checks, check_bits = (("health", health), ("agent", agent)), CHECK_CONFIGURED | CHECK_ENABLED
@@ -175,7 +175,7 @@ def parse_used_connections(text: str) -> dict[str, int]:
     try:
         rows = [dict(zip(columns, line.split())) for line in lines[1:]]
         return {row["bkname/svname"].partition("/")[2]: int(row["used_cur"]) for row in rows}
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise UnreadableState(f"these connections: {' '.join(text.split())!r}") from None
 
 

@@ -109,7 +109,7 @@ class Api:
             )
             reply = connection.getresponse()
             text = reply.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             connection.close()
             self._thread.connection = None
             raise
@@ -155,7 +155,7 @@ class Api:
     def is_ready(self, path):
         try:
             return bool(self("GET", path) == "ok")
-        except (ApiError, OSError, http.client.HTTPException):
+        except ApiError, OSError, http.client.HTTPException:
             return False
 
     def _connect(self):

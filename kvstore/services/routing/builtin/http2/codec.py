@@ -93,7 +93,7 @@ class Codec:
             self._heads.scan(data)
             try:
                 self._library.receive_data(data)
-            except (ngh2.NGH2Error, ValueError):
+            except ngh2.NGH2Error, ValueError:
                 self.is_open, self.has_failed = False, True
                 self._library.events()  # frees the headers that were decoded before the error
             else:
@@ -109,7 +109,7 @@ class Codec:
             return b""
         try:
             data: bytes = self._library.data_to_send(max_bytes)
-        except (ngh2.NGH2Error, ValueError):
+        except ngh2.NGH2Error, ValueError:
             self.is_open, self.has_failed = False, True
             return b""
         is_drained = len(data) < max_bytes

@@ -108,7 +108,7 @@ def readable_fields(frame: bytes) -> tuple[tuple[bytes, bytes], ...]:
                     name, block = _string(block)
                 value, block = _string(block)
             fields.append((name, value))
-    except (HPACKError, IndexError):
+    except HPACKError, IndexError:
         pass  # Only the start of the frame was kept.
     return tuple(fields)
 
