@@ -13,10 +13,12 @@ import click
 from kvstore import client as aio
 from kvstore.cli.commands.member import members_of
 from kvstore.cli.failures import ERROR, CommandFailed, bad_arguments
-from kvstore.cli.lazy import methods, output, pb
 from kvstore.cli.options import INT64, Command, CommandGroup, Settings, flag, switch, takes
 from kvstore.cli.run import WRONG_LOGIN, At, ask, read_without_client, with_client, write
 from kvstore.client.endpoints import Endpoint, parse_endpoints
+lazy from kvstore.cli import output
+lazy from kvstore.client.rpc import methods
+lazy from kvstore.pb import etcdserverpb_pb2 as pb
 
 SLOW_AFTER_S = 0.5
 """Seconds after which the responses so far are printed, without waiting for the remaining servers."""

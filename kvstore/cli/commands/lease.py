@@ -10,10 +10,11 @@ import click
 
 from kvstore import client as aio
 from kvstore.cli.failures import BAD_CONNECTION, bad_arguments
-from kvstore.cli.lazy import methods, pb
 from kvstore.cli.options import CommandGroup, Settings, switch, takes
 from kvstore.cli.run import ask, with_client, write
 from kvstore.cli.text import parse_duration_s, parse_int
+lazy from kvstore.client.rpc import methods
+lazy from kvstore.pb import etcdserverpb_pb2 as pb
 
 RETRY_S = 0.2
 """The seconds between attempts to renew a lease during an outage, which leaves several attempts for a short TTL."""

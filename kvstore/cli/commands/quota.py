@@ -7,10 +7,11 @@ import re
 import click
 
 from kvstore.cli.failures import bad_arguments
-from kvstore.cli.lazy import methods, quota_pb
 from kvstore.cli.options import CommandGroup, Settings, flag, takes
 from kvstore.cli.process import as_bytes
 from kvstore.cli.run import ask, change, write
+lazy from kvstore.client.rpc import methods
+lazy from kvstore.pb import quota_pb2 as quota_pb
 
 _SIZE = re.compile(r"(\d+) *([kKMGT]i?)?B?")
 _UNITS = "kMGT"

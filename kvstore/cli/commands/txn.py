@@ -8,10 +8,10 @@ import sys
 import click
 
 from kvstore.cli.inputs import input_lines
-from kvstore.cli.lazy import methods
 from kvstore.cli.options import Command, Settings, switch, takes
 from kvstore.cli.process import tell_terminal
 from kvstore.cli.run import ask, write
+lazy from kvstore.client.rpc import methods
 
 
 @click.command(

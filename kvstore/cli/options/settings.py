@@ -19,11 +19,11 @@ import click
 
 from kvstore import client as aio
 from kvstore.cli.failures import BAD_ARGUMENTS, BAD_FEATURE, CommandFailed, bad_arguments
-from kvstore.cli.lazy import output
 from kvstore.client import contexts
 from kvstore.client.endpoints import Endpoint, parse_endpoints, without_passwords
 from kvstore.client.rpc.sources import context_source, followed
 from kvstore.shared.context_file import FIELDS, location
+lazy from kvstore.cli import output
 
 MIN_KEEPALIVE_S = 10.0  # as in Go clients; servers close connections that ping much more often
 MAX_MESSAGE_BYTES = 2**31 - 1

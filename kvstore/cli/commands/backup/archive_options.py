@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.cli.failures import bad_arguments
-from kvstore.cli.lazy import archives
 from kvstore.cli.options import MOMENT, all_of, flag
 from kvstore.shared.instance import format_time
+lazy from kvstore.backup import archive as archives
 
 if TYPE_CHECKING:
     from kvstore.backup.point_in_time import Moment, ResolvedTarget

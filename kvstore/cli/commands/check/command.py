@@ -22,7 +22,6 @@ from kvstore.cli.commands.check.load import (
     require_empty_prefix,
 )
 from kvstore.cli.failures import BAD_FEATURE, ERROR, INVALID_INPUT, CommandFailed
-from kvstore.cli.lazy import methods, pb, requests
 from kvstore.cli.options import (
     DEFRAG_TIMEOUT_S,
     DURATION,
@@ -37,6 +36,9 @@ from kvstore.cli.process import as_bytes
 from kvstore.cli.progress import progress
 from kvstore.cli.run import with_client
 from kvstore.client.endpoints import parse_endpoints
+lazy from kvstore.client import requests
+lazy from kvstore.client.rpc import methods
+lazy from kvstore.pb import etcdserverpb_pb2 as pb
 
 PERF = {
     "s": Load(clients=50, puts_per_second=150, duration_s=60),

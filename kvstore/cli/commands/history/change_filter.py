@@ -7,8 +7,8 @@ import ipaddress
 import re
 from dataclasses import dataclass
 
-from kvstore.cli.lazy import changes_pb
 from kvstore.cli.text import quote, shown, unquote
+lazy from kvstore.pb import changes_pb2 as changes_pb
 
 UNKNOWN, MEMBER, UNIX = "unknown", "kvstore", "unix"
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network

@@ -11,13 +11,14 @@ from kvstore import client as aio
 from kvstore.cli.commands.history.change_filter import Addresses, AuthorFilter, who
 from kvstore.cli.commands.history.revisions import Scope, pages, readable_scope
 from kvstore.cli.failures import CommandFailed, bad_arguments
-from kvstore.cli.lazy import changes_pb, methods
 from kvstore.cli.options import INT64, MOMENT, Command, Parsed, Settings, flag, switch, takes
 from kvstore.cli.process import as_bytes
 from kvstore.cli.revision_list import format_revisions
 from kvstore.cli.run import with_client, write
 from kvstore.cli.text import shown
 from kvstore.cli.times import format_time
+lazy from kvstore.client.rpc import methods
+lazy from kvstore.pb import changes_pb2 as changes_pb
 
 LOGIN_HINT = (
     "--user is a filter here: log in with KVCTL_USER=NAME:PASSWORD, or with --user before the command"
