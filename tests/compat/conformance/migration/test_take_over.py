@@ -105,7 +105,8 @@ def test_a_dry_run_changes_nothing():
             kvstore.start("--dry-run")
             assert kvstore.wait_exit() == 0
         assert kvstore.log_path.read_text().count("equal to etcd's, by its hash") == 2
-        etcd.calls.put(b"still", b"served")
+        for _ in range(2):  # a single etcd 3.5.1 acknowledges its latest write before it is on disk
+            etcd.calls.put(b"still", b"served")
         etcd.kill()
         kvstore.serve()
         assert kvstore.calls.range(b"still").kvs[0].value == b"served"
