@@ -1,4 +1,7 @@
-"""Installs Debian systems into directories, from the mirror in this host's apt sources."""
+"""Installs Debian systems into directories, from the mirror in this host's apt sources.
+
+Debian 12 and 13 have no package of the Python that kvstore needs, so the systems get conda-forge's build.
+"""
 
 import contextlib
 import fcntl
@@ -12,6 +15,10 @@ from pathlib import Path
 from tools.launcher.programs import MissingRequirement, require_program
 
 CACHE = Path(__file__).parents[2] / ".cache" / "containers"
+PYTHON = "3.15"
+"""The version of Python in the systems."""
+PYTHON_PREFIX = f"/usr/local/python{PYTHON}"
+"""In /usr/local itself, conda-forge's libraries and programs, such as OpenSSL, would take precedence over Debian's."""
 
 
 def host_suite():
@@ -39,20 +46,31 @@ def bootstrap(root, suite, packages):
     run([*command, f"--include={packages}", suite, str(root), mirror()], timeout_s=900.0)
 
 
+def install_python(root):
+    """Installs Python into the system in the directory `root`. As in Python's official images, its programs are in
+    /usr/local/bin, it trusts the system's certificate authorities, and pip may install packages globally."""
+    prefix = root / PYTHON_PREFIX.removeprefix("/")
+    command = [require_program("micromamba"), "create", "--yes", "--quiet", "--always-copy"]
+    command += [f"--prefix={prefix}", f"--relocate-prefix={PYTHON_PREFIX}"]
+    run(
+        [*command, "--override-channels", "--channel=conda-forge", f"python={PYTHON}", "pip"], timeout_s=900.0
+    )
+    for name in ("python", "python3", f"python{PYTHON}", "pip"):
+        (root / "usr/local/bin" / name).symlink_to(f"{PYTHON_PREFIX}/bin/{name}")
+    (prefix / "ssl/cert.pem").unlink()
+    (prefix / "ssl/cert.pem").symlink_to("/etc/ssl/certs/ca-certificates.crt")
+
+
 def base_archive(packages, suite):
-    """Returns the path of a cached tar file with a minimal system. As in Python's official images, the system has
-    /usr/local/bin/python, and pip may install packages globally."""
-    archive = CACHE / f"{suite}-{digest(packages)}.tar.gz"
+    """Returns the path of a cached tar file with a minimal system that has the packages and Python."""
+    archive = CACHE / f"{suite}-{digest(packages, PYTHON)}.tar.gz"
     with exclusive(archive):
         if archive.exists():
             return archive
         with tempfile.TemporaryDirectory(dir=CACHE) as folder:
             root = Path(folder) / "root"
             bootstrap(root, suite, packages)
-            for name in ("python", "python3"):
-                (root / "usr/local/bin" / name).symlink_to("/usr/bin/python3")
-            for marker in root.glob("usr/lib/python3*/EXTERNALLY-MANAGED"):
-                marker.unlink()
+            install_python(root)
             for cache_directory in ("var/cache/apt/archives", "var/lib/apt/lists"):
                 shutil.rmtree(root / cache_directory, ignore_errors=True)
             unfinished = Path(folder) / "base.tar.gz"

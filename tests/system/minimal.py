@@ -1,4 +1,4 @@
-"""Runs make as a newcomer does: as an ordinary user, in a fresh copy of the tree, on a minimal Debian 12.
+"""Runs make as a newcomer does: as an ordinary user, in a fresh copy of the tree, on a minimal Debian 12 with Python.
 
     python -m tests.system.minimal ARGUMENT...
 
@@ -16,7 +16,7 @@ from tests.system.debian import base_archive
 from tests.system.installed import as_repository, copy_tracked
 from tools.launcher.programs import require_program, require_root
 
-PACKAGES = "python3-venv,make,git,curl,ca-certificates"
+PACKAGES = "make,git,curl,ca-certificates"
 USER = "newcomer"
 TREE = f"home/{USER}/kvstore"
 CA_BUNDLE = "etc/ssl/certs/ca-certificates.crt"
@@ -27,8 +27,6 @@ INHERITED = ("PIP_INDEX_URL", "PIP_DEFAULT_TIMEOUT", "https_proxy", "no_proxy")
 def install(root):
     """Creates the system in a directory, with the user and the user's copy of the tree."""
     subprocess.run(["tar", "-C", root, "-xf", base_archive(PACKAGES, "bookworm")], check=True)
-    for name in ("python", "python3"):  # base_archive() adds these links, which Debian does not have
-        (root / "usr/local/bin" / name).unlink()
     for name in ("etc/hosts", "etc/resolv.conf", CA_BUNDLE):
         shutil.copyfile(f"/{name}", root / name)
     subprocess.run(["chroot", root, "/usr/sbin/useradd", "--create-home", USER], check=True)

@@ -61,7 +61,6 @@ VERSIONS = f"""
 echo Debian sid and experimental:
 dpkg-query --show --showformat '  ${{Package}} ${{Version}}\\n' caddy docker-buildx docker-compose docker.io \
     haproxy nginx openssl pebble podman systemd
-python3 --version | sed "s/^P/  p/"
 echo conda-forge:
 micromamba list --prefix {CONDA} | awk '$1 ~ /^(caddy|docker-.*|nginx|python)$/ {{ print "  " $1, $2 }}'
 """

@@ -19,7 +19,7 @@ FROM_EXPERIMENTAL = ("haproxy", "nginx", "podman", "netavark", "aardvark-dns")
 """apt takes one of these packages from sid while experimental does not have it."""
 ADDITIONAL_PACKAGES = ("crun", "docker-buildx", "docker-cli", "netbase", "passt", "procps", "tzdata")
 OMITTED_PACKAGES = """chromium chromium-driver default-jdk-headless etcd-client lego libnss3-tools nginx-light
-    nodejs npm postgresql prometheus wrk""".split()
+    nodejs npm postgresql prometheus python3-venv wrk""".split()
 """The tests that run here do not need these packages."""
 CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 APT_SETTINGS = ("Acquire::http", "Acquire::https", "Acquire::Check-Date", "Acquire::Check-Valid-Until")
@@ -59,6 +59,7 @@ class Root:
         for archive in debian.CACHE.glob("sid-*"):  # the systems that the tests of the units boot
             archive.unlink()
         debian.bootstrap(self.path, "sid", "ca-certificates")
+        debian.install_python(self.path)
         self._write("/usr/sbin/policy-rc.d", "#!/bin/sh\nexit 101\n", 0o755)  # starts no daemon
         self._write("/usr/local/sbin/dockerd", DOCKERD, 0o755)
         self._write("/etc/dpkg/dpkg.cfg.d/no-fsync", "force-unsafe-io\n")

@@ -18,7 +18,7 @@ from tools.launcher.hosts import make_bridge, run_shell
 from tools.launcher.programs import require_program
 from tools.launcher.waiting import wait_for
 
-PACKAGES = "systemd,systemd-sysv,dbus,python3,python3-venv,python3-pip,ca-certificates,curl,rsync,ssh"
+PACKAGES = "systemd,systemd-sysv,dbus,python3,ca-certificates,curl,rsync,ssh"
 BOOT_S = 120.0
 NEW_NETWORK = 0x40000000  # CLONE_NEWNET
 _libc = ctypes.CDLL(None, use_errno=True)
