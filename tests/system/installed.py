@@ -82,7 +82,13 @@ def run_debian_package(package):
     run_shell("ip link set lo up")
     with tempfile.TemporaryDirectory(prefix="kvstore-installed-") as folder:
         root = Path(folder, "root")
-        run_shell(f"dpkg-deb -x {package} {root}; mount --bind {root}/opt /opt")
+        # The overlay adds the mount point without hiding the rest of /opt, where Python may be. The link is postinst's.
+        run_shell(
+            f"""dpkg-deb -x {package} {root}
+            ln -sf {os.path.realpath(sys.executable)} {root}/opt/kvstore/bin/python3.15
+            mount -t overlay overlay -o lowerdir={root}/opt:/opt /opt
+            mount --bind {root}/opt/kvstore /opt/kvstore"""
+        )
         environment = {"PATH": f"/opt/kvstore/bin:{os.defpath}:/usr/sbin"}
         run_examples(Path(folder), environment, is_compiled=True)
 
