@@ -16,10 +16,9 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     container:
-      image: debian:12
+      image: python:3.15-bookworm
       options: --privileged --init # some tests create network namespaces, and some leave orphans to be reaped
     steps:
-      - run: apt-get update -q && apt-get install -q -y ca-certificates git # for the checkout
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # earlier releases are installed from the history
@@ -29,4 +28,7 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
           generate-run-shell: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: bash .ci/run ${{ matrix.job }}

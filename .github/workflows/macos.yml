@@ -14,7 +14,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: python -m pip install --editable '.[light]' --config-settings editable_mode=compat
       - run: python -m mypy kvstore raft
       - run: python -m pytest tests/integration/cluster/test_macos.py

@@ -12,9 +12,8 @@ jobs:
     uses: ./.github/workflows/verify.yml
   arm64:
     runs-on: ubuntu-24.04-arm
-    container: debian:12
+    container: python:3.15-bookworm
     steps:
-      - run: apt-get update -q && apt-get install -q -y ca-certificates git # for the checkout
       - uses: actions/checkout@v6
       - run: tools/install-packages build
       - run: git config --global --add safe.directory "$PWD"
@@ -27,7 +26,7 @@ jobs:
     needs: [ci, verify, arm64]
     runs-on: ubuntu-24.04
     container:
-      image: debian:12 # whose Python the Debian package is for
+      image: python:3.15-bookworm # Debian 12, so that the Debian package loads with that release's C library
       options: --privileged # the package is tried in namespaces of its own
       volumes:
         - /usr/bin/docker:/usr/bin/docker # the client that fits the runner's engine
@@ -35,7 +34,7 @@ jobs:
       contents: write
       packages: write
     steps:
-      - run: apt-get update -q && apt-get install -q -y ca-certificates gh git # for the checkout and the upload
+      - run: apt-get update -q && apt-get install -q -y gh # for the upload
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # earlier releases are installed from the history
@@ -44,6 +43,9 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
           generate-run-shell: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: tools/install-packages test
       - uses: actions/download-artifact@v7
         with:

@@ -39,12 +39,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: debian:12
+      image: python:3.15-bookworm
       options: --privileged --init # the tests start Docker engines and boot systemd
       volumes:
         - /tmp # an overlay file system cannot keep its changes on the container's own overlay
     steps:
-      - run: apt-get update -q && apt-get install -q -y ca-certificates git # for the checkout
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # earlier releases are installed from the history
@@ -54,6 +53,9 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
           generate-run-shell: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: tools/install-packages verify
       - run: make verify-${{ matrix.suite }}
         if: matrix.suite != 'previous' || github.ref_type != 'tag' # for a tag, `make release` runs that suite

@@ -23,7 +23,8 @@ class Docker:
 
     def __init__(self, site):
         self._site = site
-        paths = dict.fromkeys(("/usr", *site.application_paths, site.switches))
+        programs = os.path.dirname(require_program("node"))  # Node.js may be installed outside /usr.
+        paths = dict.fromkeys(("/usr", programs, *site.application_paths, site.switches))
         self.mounts = [f"{path}:{path}:ro" for path in paths]
 
     async def start(self, enter=(), flags=()):
