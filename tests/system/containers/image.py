@@ -1,41 +1,30 @@
 """Builds the project's image without an image registry.
 
-Stand-ins for the base images are built from Debian packages, and tagged with the names that the Dockerfile expects. The
-dependencies are installed from downloaded wheels. The systems and the wheels are cached in .cache, and rebuilt when
-their package lists change.
+Stand-ins for the base images are built from Debian's packages and conda-forge's Python, and tagged with the names that
+the Dockerfile expects. The dependencies are installed from downloaded wheels. The systems and the wheels are cached in
+.cache, and rebuilt when their package lists change.
 """
 
 import os
 import re
 import shutil
 import sys
-import sysconfig
 import tempfile
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.system.debian import CACHE, base_archive, digest, exclusive, run
+from tests.system.debian import CACHE, PYTHON, base_archive, digest, exclusive, run
 from tests.system.installed import copy_tracked
-from tools.launcher.programs import MissingRequirement
 
 ROOT = Path(__file__).parents[3]
-RUNNING_PYTHON = sysconfig.get_python_version()
-PYTHON = "3.11"
-"""The version of Python in the image."""
 BASE, BUILD_BASE = f"python:{PYTHON}-slim-trixie", f"python:{PYTHON}-bookworm"
 OLDER_BASE = f"python:{PYTHON}-slim-bookworm"
 """A base on which users' own images copy /opt/kvstore."""
 HAPROXY = "haproxy:2.8"
 IMAGE = "kvstore"
-BUILD_PACKAGES = "python3,python3-venv,python3-pip,ca-certificates,haproxy,gcc,libc6-dev,python3-dev"
-RUNTIME_PACKAGES = "ca-certificates,libexpat1,libffi8,libsqlite3-0,libssl3t64,netbase"
-# Debian 13 has no Python 3.11. As in the official image, the interpreter uses Debian 13's OpenSSL and C library.
-BASE_DOCKERFILE = f"""\
-FROM debian:trixie
-COPY --from={BUILD_BASE} /usr/bin/python{PYTHON} /usr/bin/python3
-COPY --from={BUILD_BASE} /usr/lib/python{PYTHON} /usr/lib/python{PYTHON}
-"""
+BUILD_PACKAGES = "ca-certificates,haproxy,gcc,libc6-dev"
+RUNTIME_PACKAGES = "ca-certificates,netbase"
 HAPROXY_DOCKERFILE = f"""\
 FROM {BUILD_BASE}
 CMD ["haproxy", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]
@@ -57,16 +46,15 @@ def download():
     with ThreadPoolExecutor() as pool:
         bookworm = pool.submit(base_archive, BUILD_PACKAGES, "bookworm")
         trixie = pool.submit(base_archive, RUNTIME_PACKAGES, "trixie")
-        wheels(PYTHON)
+        wheels()
         return bookworm.result(), trixie.result()
 
 
 def build_bases(engine):
     """Builds the images BASE, BUILD_BASE, OLDER_BASE and HAPROXY."""
-    for archive, image in zip(download(), (BUILD_BASE, "debian:trixie")):
+    for archive, image in zip(download(), (BUILD_BASE, BASE)):
         engine.docker("import", str(archive), image, timeout_s=300.0)
     engine.docker("tag", BUILD_BASE, OLDER_BASE)
-    build_from_text(engine, BASE, BASE_DOCKERFILE)
     build_from_text(engine, HAPROXY, HAPROXY_DOCKERFILE)
 
 
@@ -80,8 +68,8 @@ def build_from_text(engine, image, dockerfile):
 def copy_with_wheels(folder):
     """Copies the working tree to `folder`, and puts the wheels of the project and its dependencies into wheels/."""
     copy_tracked(folder)
-    shutil.copytree(wheels(PYTHON), folder / "wheels")
-    project_wheel(folder / "wheels", PYTHON)
+    shutil.copytree(wheels(), folder / "wheels")
+    project_wheel(folder / "wheels")
 
 
 def build_compiled(engine, folder, image):
@@ -99,21 +87,16 @@ def build_compiled(engine, folder, image):
         run(["sh", "-c", command], timeout_s, folder, {**engine.environment, "PATH": path})
 
 
-def wheels(python=RUNNING_PYTHON):
-    """Returns a directory with the wheels of all of the image's dependencies for a version of Python. Only that version
-    can download them, because pip evaluates environment markers for its own interpreter."""
+def wheels():
+    """Returns a directory with the wheels of all of the image's dependencies."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     requirements = [*project["build-system"]["requires"], *project["project"]["dependencies"]]
     for extra in EXTRAS:
         requirements += project["project"]["optional-dependencies"][extra]
-    folder = CACHE / f"wheels-{python}-{digest(*requirements)}"
+    folder = CACHE / f"wheels-{PYTHON}-{digest(*requirements)}"
     with exclusive(folder):
         if folder.exists():
             return folder
-        if python != RUNNING_PYTHON:
-            raise MissingRequirement(
-                f"the image needs Python {python}: run `make clean venv PYTHON=python{python}`"
-            )
         with tempfile.TemporaryDirectory(dir=CACHE) as unfinished:
             pip = [sys.executable, "-m", "pip", "download", "--quiet", "--only-binary=:all:"]
             run([*pip, "--dest", f"{unfinished}/wheels", *requirements], timeout_s=300.0)
@@ -121,17 +104,17 @@ def wheels(python=RUNNING_PYTHON):
     return folder
 
 
-def project_wheel(folder, python=RUNNING_PYTHON):
+def project_wheel(folder):
     """Puts the project's wheel into `folder`, and returns its path. The wheel is the newest compiled one from `make
     wheel` if dist/ has one, and otherwise a new uncompiled one."""
-    pattern = f"kvctl-*-cp{python.replace('.', '')}-*.whl"
+    pattern = f"kvctl-*-cp{PYTHON.replace('.', '')}-*.whl"
     compiled = sorted((ROOT / "dist").glob(pattern), key=lambda path: path.stat().st_mtime)
     if compiled:
         return Path(shutil.copy(compiled[-1], folder))
     with tempfile.TemporaryDirectory() as source:
         copy_tracked(Path(source))
         pip = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", f"--wheel-dir={folder}", source]
-        pip += ["--no-index", f"--find-links={wheels(python)}"]
+        pip += ["--no-index", f"--find-links={wheels()}"]
         run(pip, 300.0, environment={**os.environ, "KVSTORE_COMPILE": "0"})
     (wheel,) = folder.glob("kvctl-*.whl")
     return wheel
