@@ -11,10 +11,11 @@ import pytest
 
 from kvstore.client.sync import Client
 from tests.support.http import fetch
+from tests.system.python.environments import Environment
 from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Process
-from tools.launcher.programs import clean_environment, require_program
+from tools.launcher.programs import clean_environment
 from tools.launcher.waiting import wait_for
 
 pytestmark = pytest.mark.deep
@@ -85,12 +86,18 @@ def start(client, address, tmp_path):
         print(server.log_tail())
 
 
+@pytest.fixture(scope="module")
+def uwsgi(tmp_path_factory):
+    """The path of uWSGI. pyuwsgi is its build as an extension module, so it needs no libpython."""
+    return Environment(tmp_path_factory.mktemp("uwsgi"), "pyuwsgi").programs / "uwsgi"
+
+
 @pytest.fixture
-def start_uwsgi(start, address, tmp_path):
+def start_uwsgi(uwsgi, start, address, tmp_path):
     def start_server(flags, ini="", **variables):
         (tmp_path / "app.ini").write_text(f"[uwsgi]\nwsgi-file = app.py\nenable-threads = true\n{ini}\n")
         paths = [f"--pythonpath={path}" for path in (ROOT, *site.getsitepackages())]
-        command = [require_program("uwsgi_python3"), "--ini=app.ini", f"--http-socket={address}", *paths]
+        command = [str(uwsgi), "--ini=app.ini", f"--http-socket={address}", *paths]
         server = start(*command, *flags.split(), **variables)
         wait_for(
             lambda: is_rejected(server) or any("application loaded" in line for line in server.lines),
