@@ -39,7 +39,7 @@ os.environ["KVCTL_CONFIG"] = os.devnull
 os.environ.pop("KVCTL_CONTEXT", None)
 os.environ.update(NO_SLOW_LEADER_TRANSFER)  # for programs that inherit the environment
 
-# Stored fixtures keep their owners and modes. Without a filter, Python 3.12 warns, and Python 3.14 discards them.
+# Stored fixtures keep their owners and modes. The default filter discards them.
 tarfile.TarFile.extraction_filter = staticmethod(lambda member, path: member)
 
 # The long checks start every member as a user does, and coverage.py cannot measure a forked one.
@@ -130,7 +130,7 @@ def is_listed(item, names):
 
 
 def pytest_configure(config):
-    # On Python 3.14, the gc.freeze() below makes Hypothesis warn that nothing refers to its own random generator.
+    # The gc.freeze() below makes Hypothesis warn that nothing refers to its own random generator.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
     config.addinivalue_line(
         "markers", "slow_on_wheel: a slow test that `make test-wheel` runs; added automatically"

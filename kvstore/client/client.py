@@ -54,7 +54,6 @@ class Client(RecipeMethods):
     - `entropy` (default: a new `random.Random`) is the random number generator for shuffling."""
 
     if not TYPE_CHECKING:
-        __enter__ = _hints.MissingEnter()
 
         def __getattr__(self, name):
             return _hints.missing_client_attribute(self, name, super())

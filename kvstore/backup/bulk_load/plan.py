@@ -113,5 +113,4 @@ def _blocks(run: Run, low: bytes, high: bytes | None) -> list[int]:
 def _worker_count(size: int) -> int:
     """Returns the number of worker processes for a database of `size` bytes. A small database gets none,
     because starting them would take longer than the load."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return 0 if size < 2 * BATCH_BYTES else min(cores, WORKERS_MAX)
+    return 0 if size < 2 * BATCH_BYTES else min(os.process_cpu_count() or 1, WORKERS_MAX)

@@ -53,7 +53,7 @@ async def in_thread[T](function: Callable[[], T]) -> T:
 
     try:
         (loop.start_thread if isinstance(loop, EventLoop) else _start_daemon)(work)
-    except RuntimeError:  # Python 3.12 starts no thread in an exit handler, so the loop has to block.
+    except RuntimeError:  # No thread can start, as during finalization, so the loop has to block.
         return function()
     return await future
 

@@ -174,7 +174,7 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.is_parked:
             return
-        http2, data = self._http2, bytes(data)  # Python 3.11 on Windows passes a bytearray.
+        http2 = self._http2
         self.liveness.heard()
         if not http2.is_ready:
             self.first_bytes = (self.first_bytes + data)[:64]

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from weakref import WeakKeyDictionary
 
 from kvstore import errors
 from kvstore.member.api.context import Context
@@ -47,11 +46,11 @@ class RequireLeaderInterceptor:
     def __init__(self, context: Context, lag: LagMonitor) -> None:
         self._context = context
         self._lag = lag
-        self._leaving_streams: OpenStreams[StreamWrapper] = WeakKeyDictionary()
+        self._leaving_streams = OpenStreams[StreamWrapper]()
         self._dismissed_at = -math.inf
         self._timeout_s = ELECTION_TIMEOUTS_MAX * context.config.election_timeout_ms / 1000
         self._leaderless_since: float | None = None  # None: there is a leader
-        self._open_streams: OpenStreams[StreamWrapper] = WeakKeyDictionary()
+        self._open_streams = OpenStreams[StreamWrapper]()
 
     def wrap(self, methods: Methods) -> Methods:
         wrapped: dict[str, UnaryMethod | StreamMethod] = dict(methods)
@@ -83,7 +82,7 @@ class RequireLeaderInterceptor:
         self._check_leader()
         if self._lag.is_behind and self._context.now() >= self._dismissed_at + self._lag.limit_s:
             self._dismissed_at = self._context.now()
-            streams, self._leaving_streams = list(self._leaving_streams), WeakKeyDictionary()
+            streams, self._leaving_streams = list(self._leaving_streams), OpenStreams[StreamWrapper]()
             self._context.machine.scheduler.for_each(
                 streams, lambda stream: stream.fail(errors.MemberBehind())
             )
@@ -96,5 +95,5 @@ class RequireLeaderInterceptor:
         if self._leaderless_since is None:
             self._leaderless_since = now
         if now - self._leaderless_since >= self._timeout_s:
-            streams, self._open_streams = list(self._open_streams), WeakKeyDictionary()
+            streams, self._open_streams = list(self._open_streams), OpenStreams[StreamWrapper]()
             self._context.machine.scheduler.for_each(streams, lambda stream: stream.fail(errors.NoLeader()))

@@ -78,8 +78,8 @@ class StreamWrapper:
             self._call.finish(status, text)
 
 
-type OpenStreams[S] = weakref.WeakKeyDictionary[S, None]
-"""The open streams of one kind, in the order in which they were opened. Closed streams drop out automatically."""
+class OpenStreams[S](weakref.WeakKeyDictionary[S, None]):
+    """The open streams of one kind, in the order in which they were opened. Closed streams drop out automatically."""
 
 
 def requires_leader(call: UnaryCall | StreamCall) -> bool:

@@ -5,7 +5,7 @@ instance before it stops the command. Ctrl-C reaches a command directly only if 
 terminal.py).
 
 One SIGCHLD handler reaps all children, which must therefore be started through `Children`. asyncio's own child watcher
-needs a thread for each child on Python 3.11, and would compete with the reaping of orphans.
+would compete with the reaping of orphans.
 """
 
 from __future__ import annotations

@@ -181,18 +181,6 @@ def serials(ssl_object: ssl.SSLObject) -> Iterator[int]:
     """Yields the serial numbers of the verified chain: the certificate and its CAs."""
     from cryptography import x509
 
-    # Before Python 3.13, only the internal object has get_verified_chain().
-    internal_object = getattr(ssl_object, "_sslobj", None)
-    get_chain = getattr(ssl_object, "get_verified_chain", None) or getattr(
-        internal_object, "get_verified_chain", None
-    )
-    verified = get_chain() if get_chain is not None else None
-    if not verified:
-        der = ssl_object.getpeercert(binary_form=True)
-        verified = [der] if der else []
-    for certificate in verified:
-        der = certificate if isinstance(certificate, bytes) else certificate.public_bytes(_ENCODING_DER)
+    # A resumed session has no chain.
+    for der in ssl_object.get_verified_chain() or filter(None, [ssl_object.getpeercert(binary_form=True)]):
         yield x509.load_der_x509_certificate(der).serial_number
-
-
-_ENCODING_DER = 2  # for public_bytes() of Python's internal certificate class, before 3.13

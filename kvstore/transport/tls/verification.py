@@ -171,9 +171,8 @@ def https_context() -> ssl.SSLContext:
 
 
 def with_rules_of_go(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Applies Go's verification rules to a context from ssl.create_default_context(), and returns it. Since Python
-    3.13, such a context rejects certificates that Go and curl accept, such as those without an authority key
-    identifier."""
+    """Applies Go's verification rules to a context from ssl.create_default_context(), and returns it. By default,
+    that context rejects certificates that Go and curl accept, such as those without an authority key identifier."""
     context.hostname_checks_common_name = False
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     return context

@@ -68,7 +68,6 @@ def compare(old, new, area, seed, directory):
     if not failures(new, suite, files, f"-n{2 * cores}", "--dist=worksteal", "--tb=no"):
         return
     print("Repeating the failed tests under less load, and then on the release")
-    # Other styles of traceback parse the source, which can raise SystemError in early releases of Python 3.11.
     if confirmed := failures(
         new, suite, files, "--last-failed", f"-n{cores}", "--tb=native", "--show-capture=no"
     ):

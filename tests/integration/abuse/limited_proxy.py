@@ -80,7 +80,7 @@ class Proxy:
         await asyncio.get_running_loop().sock_connect(raw, ("127.0.0.1", self.port))
         tls = {} if is_raw or not self.trust else {"ssl": self.trust, "server_hostname": "localhost"}
         reader, writer = await asyncio.open_connection(sock=raw, **tls)
-        self.stack.callback(writer.transport.abort)
+        self.stack.callback(lambda: writer.transport.abort())  # A discarded writer closes its connection.
         return reader, writer
 
     async def status(self, request, source=GREEDY):

@@ -34,6 +34,7 @@ def hide_linux():
     sys.platform = "darwin"
     sys.modules["_scproxy"] = types.SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)
     fcntl.F_FULLFSYNC = 51
+    os.process_cpu_count = os.cpu_count
     for module, pattern in LINUX_ONLY.items():
         for name in [name for name in vars(module) if re.fullmatch(pattern, name)]:
             delattr(module, name)

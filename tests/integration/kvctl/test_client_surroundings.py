@@ -1,13 +1,10 @@
 """The Python client with the tools of its users: pytest fixtures, a type checker and other event loops."""
 
-import asyncio
-import socket
 import subprocess
 import sys
 
 import pytest
 
-from kvstore.client import Client
 from kvstore.testing import fixtures
 
 _kvstore_session_member, kvstore_member = fixtures._kvstore_session_member, fixtures.kvstore_member
@@ -20,21 +17,6 @@ def test_the_fixture_recovers_from_the_previous_test(kvstore_member, ending):
         assert client.create("greeting", "hello")
     if ending:
         getattr(kvstore_member, ending)()
-
-
-@pytest.mark.slow
-def test_the_event_loop_may_deliver_a_bytearray(kvstore_member, monkeypatch):
-    """The event loop of Python 3.11 on Windows delivers received data as a bytearray."""
-    receive = socket.socket.recv
-    monkeypatch.setattr(socket.socket, "recv", lambda self, *arguments: bytearray(receive(self, *arguments)))
-
-    async def round_trip():
-        async with Client(kvstore_member.endpoint) as client:
-            await client.put("greeting", "hello")
-            return await client.value("greeting")
-
-    value = asyncio.run(round_trip())
-    assert (type(value), value) == (bytes, b"hello")
 
 
 @pytest.mark.deep

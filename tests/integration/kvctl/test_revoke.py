@@ -108,7 +108,8 @@ def test_every_certificate_of_a_user_is_rejected_and_a_later_one_works(site):
     for _ in range(2):
         assert "Revoked all certificates of clients/web" in site.kvctl("certs revoke web")
     assert not Path("certs/clients/web").exists()
-    assert b"200 OK" not in response(connection) and b"200 OK" in response(bystander)
+    # In this order, because an SSLSocket's broken pipe also fails the thread's next read of another (CPython 148594).
+    assert b"200 OK" in response(bystander) and b"200 OK" not in response(connection)
     site.kvctl("user delete web")
     site.kvctl("user add web --no-password")
     site.kvctl("user grant-role web web")

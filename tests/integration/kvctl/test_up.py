@@ -30,7 +30,7 @@ from tests.support.fixtures.docker import document, healthcheck
 from tests.support.fixtures.docker_engine import ChangingEngine
 from tests.support.programs import run_kvctl
 from tests.support.routing.instances import name_responder
-from tools.launcher.certificates import Authority
+from tools.launcher.certificates import Authority, client_context
 from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import free_ports
 from tools.launcher.programs import KVCTL, clean_environment, require_root
@@ -203,7 +203,7 @@ def test_the_proxy_is_unprivileged_but_follows_files_that_only_root_can_use(host
 
     def has_certificate(name):
         with contextlib.suppress(ssl.SSLError), socket.create_connection(("127.0.0.1", https_port)) as plain:
-            ssl.create_default_context(cafile=authority.cert).wrap_socket(plain, server_hostname=name).close()
+            client_context(authority.cert).wrap_socket(plain, server_hostname=name).close()
             return True
 
     wait_for(lambda: has_certificate("old.example"), up.log_tail)

@@ -8,7 +8,6 @@ import sys
 
 import pytest
 
-from kvstore.cli import main
 from kvstore.cli.options import Settings
 from kvstore.cli.run import _report_background_error, reach
 from tests.unit.client.server import Peer, serving
@@ -85,16 +84,6 @@ def test_process_1_of_a_container_ends_by_sigterm():
         "end_by_sigterm(); os.kill(own, signal.SIGTERM); signal.pause()"
     )
     assert subprocess.run([sys.executable, "-c", program]).returncode == 128 + signal.SIGTERM
-
-
-def test_interrupt_within_a_class_statement(monkeypatch):
-    """Python before 3.12 wraps the KeyboardInterrupt in a RuntimeError."""
-
-    def load(*_, **__):
-        raise RuntimeError("Error calling __set_name__") from KeyboardInterrupt()
-
-    monkeypatch.setattr(main.root, "main", load)
-    assert main.main(["get", "key"]) == 130
 
 
 async def test_interrupt_while_the_server_starts_leaves_no_error():

@@ -130,9 +130,9 @@ def connect():
 def reject(thread):
     raise RuntimeError("can't create new thread at interpreter shutdown")
 
-Client(sys.argv[1]).close()  # starts the client's thread, which Python 3.12 would refuse later
+Client(sys.argv[1]).close()  # starts the client's thread while that is possible
 atexit.register(connect)
-atexit.register(setattr, threading.Thread, "start", reject)  # as in Python 3.12
+atexit.register(setattr, threading.Thread, "start", reject)
 threading.Thread(target=lambda: (threading.main_thread().join(), connect())).start()
 """
 

@@ -133,7 +133,6 @@ class Plain:
         self.workers, self.path, self.log = workers, path, log
 """
 POSTPONED = "from __future__ import annotations"
-LAZY = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated eagerly")
 
 
 @pytest.fixture(
@@ -142,9 +141,9 @@ LAZY = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are ev
         ("", "list['Logger']"),
         (POSTPONED, "Logger | None"),
         (POSTPONED, "pathlib.Logger"),
-        pytest.param(("", "Logger | None"), marks=LAZY),
-        pytest.param(("", "list[Logger]"), marks=LAZY),
-        pytest.param(("", "pathlib.Logger"), marks=LAZY),
+        ("", "Logger | None"),
+        ("", "list[Logger]"),
+        ("", "pathlib.Logger"),
     ],
     ids=str,
 )
@@ -193,7 +192,7 @@ def decoded(decoder, key):
 
 def test_a_generic_dataclass_is_built_from_its_fields():
     assert decoded(Box[int], "workers") == Box(4)
-    with pytest.raises(ValueError, match="invalid value for item: the type ~T is not supported"):
+    with pytest.raises(ValueError, match="invalid value for item: the type T is not supported"):
         decoded(Box[int], "item")
 
 

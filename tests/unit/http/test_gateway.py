@@ -198,12 +198,12 @@ async def test_metadata(gateway):
 
 
 async def test_deadlines(gateway):
-    status, body = await gateway.post("/v3/kv/range", headers={"Grpc-Timeout": "10m"})
+    status, body = await gateway.post("/v3/kv/range", headers={"Grpc-Timeout": "500m"})
     assert (status, body["code"], body["message"]) == (504, 4, "context deadline exceeded")
     call = await gateway.service.calls.get()
     assert call.cancelled and call.deadline is not None
     call.reply(b"late")  # a late reply is ignored
-    status, body = await gateway.post("/v3/watch", b"{}", headers={"Grpc-Timeout": "20m"})
+    status, body = await gateway.post("/v3/watch", b"{}", headers={"Grpc-Timeout": "500m"})
     assert (status, body["error"]["grpc_code"]) == (504, 4)
     await (await gateway.stream()).until("cancelled")
     status, body = await gateway.post("/v3/kv/range", headers={"Grpc-Timeout": "soon"})

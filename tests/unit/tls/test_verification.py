@@ -42,7 +42,6 @@ def test_http_clients_accept_what_go_accepts_on_every_python_version(authority):
     pair = authority.issue("server-of-this-test", cn="server")
     server = load(TlsSettings("client", str(pair.cert), str(pair.key))).server
     strict = ssl.create_default_context(cafile=str(authority.cert))
-    strict.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on
     with pytest.raises(ssl.SSLError, match="Missing Authority Key Identifier"):
         handshake(server, strict, "localhost")
     handshake(server, with_rules_of_go(strict), "localhost")

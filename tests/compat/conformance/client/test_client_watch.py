@@ -163,7 +163,7 @@ async def test_an_abandoned_watch_is_canceled(client):
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(anext(watch), 0.01)
     del watch
-    # From Python 3.12 on, this task references the canceled frames until it suspends again.
+    # This task references the canceled frames until it suspends again.
     await asyncio.sleep(0)
     gc.collect()
     assert client.caller.streams == set()
