@@ -1,6 +1,6 @@
 """Tests the lowest and the newest allowed version of each dependency, and writes docs/generated/versions.md.
 
-    python -m tests.system.versions CPYTHON...    for example, 3.11 3.12
+    python -m tests.system.versions CPYTHON...    for example, 3.15
 
 Each environment contains only kvstore and its dependencies. It runs the examples of README.md and
 docs/tutorials/python.md, and `kvctl check guarantees` against a new member. With the newest versions, it also runs the
@@ -75,8 +75,6 @@ def page(installed):
     head = ["dependency", "allowed", *(f"lowest, CPython {version}" for version in versions), "newest"]
     rows = [head, ["---"] * len(head)]
     for requirement in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]:
-        if "python_version" in requirement:  # a stricter bound for one CPython, which its column shows
-            continue
         name, allowed = re.match(r"([\w-]+)(?:\[\w+\])?([^;]*)", requirement).groups()
         rows.append([name, f"`{allowed}`", *(installed[column][name.lower()] for column in columns)])
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
