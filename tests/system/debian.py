@@ -59,6 +59,9 @@ def install_python(root):
         (root / "usr/local/bin" / name).symlink_to(f"{PYTHON_PREFIX}/bin/{name}")
     (prefix / "ssl/cert.pem").unlink()
     (prefix / "ssl/cert.pem").symlink_to("/etc/ssl/certs/ca-certificates.crt")
+    # Copying has made the bytecode stale. Every process would compile its imports, which costs time and memory.
+    library = f"{PYTHON_PREFIX}/lib/python{PYTHON}"
+    run(["chroot", str(root), "/usr/local/bin/python", "-m", "compileall", "-q", library], timeout_s=300.0)
 
 
 def base_archive(packages, suite):
