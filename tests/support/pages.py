@@ -38,7 +38,7 @@ NOT_RUN = {
     "long": "takes minutes to hours",
     "root": "needs root",
 }
-INSTALL = "python3 -m venv .venv && . .venv/bin/activate && KVSTORE_COMPILE=0 pip install .\n"
+INSTALL = "python3.15 -m venv .venv && . .venv/bin/activate && KVSTORE_COMPILE=0 pip install .\n"
 _PORT = re.compile(r"(?:127\.0\.0\.[\w$]+|localhost|\[::1?\]|0\.0\.0\.0|--address |--listen )[:@](\d{4,5})\b")
 _END_OF_BLOCK = "=== next block ==="
 # A background proxy may print its addresses at any time, and the IDs of containers and networks are random.
