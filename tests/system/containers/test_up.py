@@ -19,7 +19,7 @@ from tools.code_blocks import blocks
 from tools.launcher.programs import require_program, require_root
 from tools.launcher.waiting import wait_for
 
-MEMORY_LIMIT = 114 * 10**6
+MEMORY_LIMIT = 132 * 10**6
 PUBLISH, TOKEN = block("production", "shop-3"), block("production", "host token")
 ADOPT = block("members", "host adopt")
 
