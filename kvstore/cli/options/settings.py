@@ -181,7 +181,7 @@ class Settings:
     ) -> Settings:
         """Returns the settings for a command's second cluster, which must get none of the first one's credentials.
         The token is kept for endpoints that receive it anyway, as in a mirror between two prefixes of one cluster."""
-        keeps_token = not user and set(endpoints) <= set(self.endpoints)
+        keeps_token = self.auth_jwt_token and not user and _targets(endpoints) <= _targets(self.endpoints)
         return replace(
             self,
             endpoints=endpoints,
@@ -275,6 +275,13 @@ class Settings:
         if not wants_tls and not (self.insecure_skip_tls_verify and "https://" in ",".join(self.endpoints)):
             return None
         return aio.Tls(self.cacert, self.cert, self.key, self.insecure_skip_tls_verify)
+
+
+def _targets(endpoints: Sequence[str]) -> set[str]:
+    try:
+        return {endpoint.target for endpoint in parse_endpoints(endpoints)}
+    except ValueError as error:
+        raise bad_arguments(str(error)) from None
 
 
 def split_endpoints(text: str) -> tuple[str, ...]:

@@ -85,7 +85,8 @@ def test_missing_password_names_the_second_clusters_flag(first_cluster, second_c
     assert status and f"{COMMANDS[command]} guest:PASSWORD" in errors.decode()
 
 
-def test_mirror_within_one_cluster_keeps_the_token(first_cluster, monkeypatch):
+@pytest.mark.parametrize("scheme", ["", "http://"])
+def test_mirror_within_one_cluster_keeps_the_token(first_cluster, monkeypatch, scheme):
     async def copy_and_stop(mirror, ttl_s):
         task = asyncio.create_task(mirror.run())
         while not mirror.next_revision:
@@ -99,7 +100,7 @@ def test_mirror_within_one_cluster_keeps_the_token(first_cluster, monkeypatch):
     variables = {"KVCTL_ENDPOINTS": endpoint, "KVCTL_AUTH_JWT_TOKEN": token}
 
     status, _, errors = run_kvctl(
-        ["make-mirror", endpoint, "--prefix=k", "--dest-prefix=copy"], variables=variables
+        ["make-mirror", scheme + endpoint, "--prefix=k", "--dest-prefix=copy"], variables=variables
     )
 
     assert status == 0, errors
