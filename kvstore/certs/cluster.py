@@ -11,6 +11,7 @@ from kvstore.certs.authority import Identity
 from kvstore.certs.directory import Directory, Holder
 from kvstore.certs.names import CertsError, Member, check_distinct
 from kvstore.certs.settings import Ports
+from kvstore.shared.path_checks import exists
 
 MEMBERS_MAX = 7
 """The largest --initial-cluster that a member accepts."""
@@ -47,7 +48,7 @@ def create_cluster(
         for holder, member in holders.items()
         if holder not in existing_settings
     }
-    if not (root := directory.holder("client", "root")).path.exists():
+    if not exists((root := directory.holder("client", "root")).path):
         identities[root] = Identity.of_user("root")
     if not identities or any(
         new_settings.get(holder) != old_settings for holder, old_settings in existing_settings.items()

@@ -22,6 +22,7 @@ from kvstore.certs.ledger import Ledger, Record, start_of
 from kvstore.certs.names import CertsError
 from kvstore.shared.certs_layout import CA_CERT, CA_KEY
 from kvstore.shared.disk_sync import sync_directory
+from kvstore.shared.path_checks import exists, is_dir
 
 Kind = Literal["member", "client"]
 KINDS: tuple[Kind, ...] = ("member", "client")
@@ -67,7 +68,7 @@ class Directory:
 
     @property
     def has_ca(self) -> bool:
-        return (self.path / CA_CERT).exists() or (self.path / CA_KEY).exists()
+        return exists(self.path / CA_CERT) or exists(self.path / CA_KEY)
 
     def holder(self, kind: Kind, name: str) -> Holder:
         return Holder(kind, self.path / f"{kind}s" / name)
@@ -78,7 +79,7 @@ class Directory:
             Holder(kind, path)
             for kind in KINDS
             for path in sorted(self.path.glob(f"{kind}s/[!.]*"))
-            if path.is_dir()
+            if is_dir(path)
         ]
 
     def has_ended(self, holder: Holder) -> bool:
@@ -110,7 +111,7 @@ class Directory:
     def authority(self) -> Authority:
         """Returns the CA that signs new certificates."""
         trusted, path = self.trusted(), self.path / CA_KEY
-        if not path.exists():
+        if not exists(path):
             raise CertsError(f"{path} does not exist: run this command on the directory that has the CA key")
         key = files.read_key(path)
         for certificate in trusted:
@@ -131,7 +132,7 @@ class Directory:
     def create_ca(self, valid_for: timedelta) -> Authority:
         """Creates the directory, if necessary, and a CA in it."""
         for parent in (self.path.resolve(), *self.path.resolve().parents):
-            if any((parent / f"{kind}.key").exists() and (parent / CA_CERT).exists() for kind in KINDS):
+            if any(exists(parent / f"{kind}.key") and exists(parent / CA_CERT) for kind in KINDS):
                 raise CertsError(
                     f"{parent} is a member or client directory, which must not contain the CA key: "
                     "choose another --dir"
@@ -156,7 +157,7 @@ class Directory:
         additional files for its directory, as {file name: text}."""
         authority, trusted = self.authority(), self.trusted()
         for holder in identities:
-            if holder.path.exists() and not self.has_ended(holder):
+            if exists(holder.path) and not self.has_ended(holder):
                 raise CertsError(
                     f"{holder.path} already exists: renew its certificate with `kvctl certs renew`, "
                     "or delete the directory first"

@@ -18,6 +18,7 @@ from cryptography import x509
 from kvstore.certs import files
 from kvstore.certs.authority import CLOCK_SKEW
 from kvstore.certs.names import CertsError
+from kvstore.shared.path_checks import exists
 
 FILE = "issued.json"
 
@@ -47,7 +48,7 @@ class Ledger:
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE
         try:
-            content = json.loads(self._path.read_bytes()) if self._path.exists() else {}
+            content = json.loads(self._path.read_bytes()) if exists(self._path) else {}
             self.records: dict[str, Record] = {
                 label: Record(**{name: int(value) for name, value in fields.items()})
                 for label, fields in content.items()

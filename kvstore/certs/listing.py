@@ -12,6 +12,7 @@ from kvstore.certs.authority import Identity, has_issued
 from kvstore.certs.directory import KINDS, Directory, Holder
 from kvstore.certs.names import CertsError
 from kvstore.shared.certs_layout import CA_CERT, MEMBER_DNS_NAME
+from kvstore.shared.path_checks import exists
 
 EXPIRES_SOON = timedelta(days=30)
 
@@ -41,7 +42,7 @@ def entries(directory: Directory, now: datetime) -> list[Entry]:
     # The directory may itself be a member or client directory.
     top_level = [Holder(kind, directory.path) for kind in KINDS]
     for holder in [
-        *(candidate for candidate in top_level if candidate.certificate_path.exists()),
+        *(candidate for candidate in top_level if exists(candidate.certificate_path)),
         *directory.holders(),
     ]:
         try:

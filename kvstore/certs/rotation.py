@@ -24,13 +24,14 @@ from kvstore.certs.directory import Directory
 from kvstore.certs.names import CertsError
 from kvstore.shared.certs_layout import CA_CERT, CA_KEY
 from kvstore.shared.disk_sync import sync_directory
+from kvstore.shared.path_checks import exists
 
 NEXT_KEY = "ca.next.key"
 
 
 def next_stage(directory: Directory) -> Literal["start", "reissue", "finish"]:
     """Returns the stage to run next, which is "start" if no rotation is in progress."""
-    if (directory.path / NEXT_KEY).exists():
+    if exists(directory.path / NEXT_KEY):
         return "reissue"
     authority = directory.authority()
     return "finish" if set(directory.trusted()) - {authority.certificate, *authority.issuers} else "start"

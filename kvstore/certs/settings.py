@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 from kvstore.certs import files
 from kvstore.certs.directory import Directory, Holder
 from kvstore.certs.names import Member, ip_address
+from kvstore.shared.path_checks import exists
 
 INSTALLED_AT = "/etc/kvstore/certs"
 """Where kvstore.service expects the member directory."""
@@ -66,7 +67,7 @@ def member_file(settings: Mapping[str, str]) -> dict[str, str]:
 def read(holder: Holder) -> dict[str, str]:
     """Returns the settings in a member or client directory, or an empty dict if it has none."""
     path = holder.path / (MEMBER_FILE if holder.kind == "member" else CLIENT_FILE)
-    lines = path.read_text().splitlines() if path.exists() else []
+    lines = path.read_text().splitlines() if exists(path) else []
     return dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))
 
 

@@ -10,6 +10,7 @@ import click
 
 from kvstore.cli.failures import CommandFailed
 from kvstore.client.rpc.sources import Fallback, Source, context_source, followed
+from kvstore.shared.path_checks import exists
 from kvstore.shared.system import units
 
 WAIT_S = 20.0
@@ -21,11 +22,11 @@ _CONDITIONS = {"router": _COPY.format("router"), "backup": " on a member host" +
 def wait_for_identity(user: str) -> None:
     """Points KVCTL_CONFIG to the user's identity, unless kvstore-up does not supply the identities of this host. Raises
     CommandFailed."""
-    if not (units.IDENTITIES.exists() or units.is_enabled("kvstore-up.service")):
+    if not (exists(units.IDENTITIES) or units.is_enabled("kvstore-up.service")):
         return
     mirror, deadline = units.IDENTITIES / user, None
     while not os.path.exists(mirror / "client.env"):  # This file is written last.
-        if (units.IDENTITIES / units.EXTERNAL_MARKER).exists():
+        if exists(units.IDENTITIES / units.EXTERNAL_MARKER):
             return
         if deadline is None:
             deadline = time.monotonic() + WAIT_S

@@ -20,6 +20,7 @@ from kvstore.certs.names import CertsError
 from kvstore.client import contexts
 from kvstore.shared.certs_layout import CA_CERT
 from kvstore.shared.disk_sync import sync_directory
+from kvstore.shared.path_checks import exists, is_dir, is_symlink
 from kvstore.shared.system.durable import move_into_place, unused_path, write_file
 from kvstore.up import layout
 from kvstore.up.kinds import identify
@@ -62,7 +63,7 @@ class HostFiles:
 
     @property
     def has_member_data(self) -> bool:
-        return (self.path / layout.MEMBER_DATA / "member").exists()
+        return exists(self.path / layout.MEMBER_DATA / "member")
 
     def secret(self) -> str:
         """Returns the cluster's secret, which only member hosts have."""
@@ -71,7 +72,7 @@ class HostFiles:
     def state(self) -> HostState:
         """Returns the content of host.json. All fields are empty if the file does not exist."""
         path = self.path / layout.STATE
-        if not path.exists():
+        if not exists(path):
             return HostState("")
         content = layout.read_object(self.path, layout.STATE)
         if content.get("format") != layout.FORMAT or "cluster" not in content:
@@ -107,7 +108,7 @@ class HostFiles:
         (new / "link").symlink_to(new.name)
         sync_directory(new)
         current = self.path / layout.IDENTITY
-        if current.is_dir() and not current.is_symlink():  # A copy of the directory has resolved the link.
+        if is_dir(current) and not is_symlink(current):  # A copy of the directory has resolved the link.
             current.rename(f"{new}-old")
         move_into_place(str(new / "link"), current)
         for old in self.path.glob(f".{layout.IDENTITY}-*"):
@@ -162,7 +163,7 @@ def is_log_set_aside(path: Path) -> bool:
 def _vacate_log_directory(link: Path) -> None:
     """Moves a log that KVSTORE_WAL_DIR has put on another disk into a subdirectory, so that the next member can use
     that variable too. After every step, `link` leads to the complete log, and a repetition finishes the move."""
-    if not link.is_symlink():
+    if not is_symlink(link):
         return
     if not is_log_set_aside(log := link.resolve()):
         log /= f"{_FORMER_LOG}{link.lstat().st_mtime_ns}"
@@ -177,6 +178,6 @@ def _vacate_log_directory(link: Path) -> None:
         new_link.symlink_to(log)
         move_into_place(str(new_link), link)
     for segment in log.glob("*.wal"):
-        if (original := log.parent / segment.name).exists() and original.samefile(segment):
+        if exists(original := log.parent / segment.name) and original.samefile(segment):
             original.unlink()
     sync_directory(log.parent)

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from kvstore.shared.context_file import location
+from kvstore.shared.path_checks import exists
 from kvstore.up.directory import DEFAULT_PATH, HostDirectory
 from kvstore.up.kinds import Host
 from kvstore.up.output import Log
@@ -27,7 +28,7 @@ def introduce(directory: HostDirectory, host: Host, launch: Launch, proxy_option
         log.say("creating a member; KVSTORE_LOG_LEVEL=info shows the full log of a first start")
     if not launch.engine:
         log.say("running without a container engine")
-    if directory.context_file.exists() and location(os.environ) != str(directory.context_file):
+    if exists(directory.context_file) and location(os.environ) != str(directory.context_file):
         log.say(f"to use kvctl with this cluster: export KVCTL_CONFIG={directory.context_file}")
     rows = [*_addresses(host, proxy_options), *_next_steps(directory, launch)]
     launch.greeting = "\n".join(f"  {label + ':':13}{text}" for label, text in rows if text)

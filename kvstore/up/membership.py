@@ -17,6 +17,7 @@ from kvstore.certs.settings import Ports
 from kvstore.hosts.records import MEMBER, HostsError, Refused
 from kvstore.hosts.token import BYTES_MAX, Token
 from kvstore.shared.certs_layout import CA_KEY
+from kvstore.shared.path_checks import exists
 from kvstore.up import layout, unit_identities
 from kvstore.up.directory import HostDirectory
 from kvstore.up.flags import with_keys
@@ -101,7 +102,7 @@ def settle(directory: HostDirectory, request: Request, launch: Launch) -> Host:
             f"token with --join-file or {TOKEN_VARIABLE}, repeat `kvctl host recover`, "
             "or empty the directory to create a new cluster"
         )
-    if directory.setup_marker.exists() and host.member_settings():
+    if exists(directory.setup_marker) and host.member_settings():
         launch.setup = [request.name, files.state().address or request.address]
     launch.given.endpoints = ",".join(files.endpoints())
     return host
@@ -111,7 +112,7 @@ def _create_cluster(directory: HostDirectory, host: Unmanaged, request: Request,
     """Creates a cluster, or continues an interrupted creation, unless the host has one. With an address, the cluster is
     a managed one."""
     files = directory.files
-    is_half_founded = not host.has_certs and files.has_member_data and directory.setup_marker.exists()
+    is_half_founded = not host.has_certs and files.has_member_data and exists(directory.setup_marker)
     if request.address and not host.has_certs and (is_half_founded or not files.has_member_data):
         from kvstore.up.managed.founding import found  # imported late, to keep other starts fast
 
@@ -124,7 +125,7 @@ def _create_cluster(directory: HostDirectory, host: Unmanaged, request: Request,
         )
     else:
         Certificates(directory).create_cluster(request.ports)
-        is_to_be_adopted = request.address and directory.setup_marker.exists()
+        is_to_be_adopted = request.address and exists(directory.setup_marker)
         if (request.address or request.name) and not is_to_be_adopted:
             launch.warnings.append(
                 "--address and --name are ignored until `kvctl host adopt` or a join has succeeded"
@@ -156,7 +157,7 @@ def _resume(directory: HostDirectory, request: Request, launch: Launch) -> None:
     if request.name and not state.name.startswith(request.name):
         launch.warnings.append(f"--name is ignored, because this host has joined as {state.name}")
     # While the CA key is in a file, the setup must still finish an adoption.
-    if not (directory.path / layout.CERTS / CA_KEY).exists():
+    if not exists(directory.path / layout.CERTS / CA_KEY):
         files.remove(layout.SETUP_MARKER)
     unit_identities.publish(directory.path)
 

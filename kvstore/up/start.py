@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvstore.hosts.records import HostsError
+from kvstore.shared.path_checks import exists
 from kvstore.shared.system.address_guard import RUN_VARIABLE
 from kvstore.up import confinement, introduction, layout, membership, ports, unit_identities
 from kvstore.up.directory import HostDirectory
@@ -26,7 +27,7 @@ def prepare(
     """Completes `launch`, which has the validated flags. `proxy_options` are the values of all flags of the proxy, or
     {} without a proxy, and `addresses` are those on which it listens."""
     os.environ[RUN_VARIABLE] = os.urandom(8).hex()
-    launch.is_first_start = not (directory.path / layout.LOCK).exists()
+    launch.is_first_start = not exists(directory.path / layout.LOCK)
     launch.lock = directory.lock()
     unit_identities.mark_external(bool(launch.given.connection))
     if proxy_options and not launch.has_https_flag and identify(directory.path).needs_https:

@@ -14,6 +14,7 @@ import shutil
 from pathlib import Path
 
 from kvstore.client.tls import CLIENT_FILES
+from kvstore.shared.path_checks import exists
 from kvstore.shared.system.durable import write_file
 from kvstore.shared.system.units import EXTERNAL_MARKER, IDENTITIES
 from kvstore.up import layout
@@ -52,7 +53,7 @@ def publish(directory: Path) -> None:
     for user in USERS:
         identity = directory / layout.IDENTITY / user if is_managed else _unmanaged_identity(directory, user)
         mirror = runtime_directory / user
-        if identity is None or not all((identity / name).exists() for name in CLIENT_FILES):
+        if identity is None or not all(exists(identity / name) for name in CLIENT_FILES):
             shutil.rmtree(mirror, ignore_errors=True)
             continue
         endpoints = (directory / "endpoints").read_text().strip()
@@ -79,9 +80,9 @@ def _warn_of_missing_capability() -> None:
 def _unmanaged_identity(directory: Path, user: str) -> Path | None:
     """Returns the certificate directory that an unmanaged host shares with a unit, or None if it must share none."""
     # Until the setup has enabled authentication, every certificate has full access.
-    if (directory / layout.SETUP_MARKER).exists():
+    if exists(directory / layout.SETUP_MARKER):
         return None
-    if user == "backup" and not (directory / layout.MEMBER_DATA).exists():
+    if user == "backup" and not exists(directory / layout.MEMBER_DATA):
         return None
     return directory / layout.CERTS / "clients" / UNIT_USERS.get(user, user)
 
@@ -92,5 +93,5 @@ def _update(mirror: Path, contents: dict[str, bytes], group_id: int) -> None:
     mirror.chmod(0o750)
     for name, content in contents.items():
         path = mirror / name
-        if not path.exists() or path.read_bytes() != content:
+        if not exists(path) or path.read_bytes() != content:
             write_file(path, content, mode=0o644)

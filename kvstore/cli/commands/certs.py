@@ -26,6 +26,7 @@ from kvstore.cli.run import write
 from kvstore.hosts.issued import ManagedDirectory
 from kvstore.hosts.records import HostsError
 from kvstore.shared.durations import parse_duration
+from kvstore.shared.path_checks import exists
 
 VALIDITY, CA_VALIDITY = "365d", "3650d"
 VALIDITY_MAX_S = 36_500 * 86_400
@@ -251,7 +252,7 @@ def list_(directory: Directory) -> None:
     ]
     columns = ("Kind", "Name", "Expires", "Status", "Issuer", "Hosts")
     write(printer.rows(columns, rows, [asdict(entry) for entry in entries]))
-    if (directory.path / "ca.key").exists() and (stage := rotation.next_stage(directory)) != "start":
+    if exists(directory.path / "ca.key") and (stage := rotation.next_stage(directory)) != "start":
         click.echo(
             f"A CA rotation is in progress; the next stage is `kvctl certs rotate-ca {stage}`", err=True
         )

@@ -24,6 +24,7 @@ from kvstore.hosts.issued import ManagedDirectory
 from kvstore.hosts.records import CLUSTER_KEY, Fleet, HostsError
 from kvstore.services.certificates.secret import read_secret
 from kvstore.shared.certs_layout import CA_CERT, CA_KEY
+from kvstore.shared.path_checks import exists
 from kvstore.up import layout
 from kvstore.up.kinds import Managed, identify
 
@@ -52,7 +53,7 @@ def is_managed(directory: Directory) -> bool:
     path = directory.path.resolve()
     if path.name != layout.CERTS or not os.access(path.parent / layout.STATE, os.R_OK):
         return False
-    return isinstance(identify(path.parent), Managed) and not (path / CA_KEY).exists()
+    return isinstance(identify(path.parent), Managed) and not exists(path / CA_KEY)
 
 
 def cluster_secret(host_path: Path | None) -> str:

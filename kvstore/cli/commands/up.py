@@ -17,6 +17,7 @@ from kvstore.cli.options import CONNECTION, DURATIONS, Command, Settings, flag, 
 from kvstore.cli.text import format_duration
 from kvstore.hosts.records import Refused
 from kvstore.member.archive.volumes import require_volume
+from kvstore.shared.path_checks import exists
 from kvstore.up import docker, membership, ports, start, supervisor
 from kvstore.up.directory import DEFAULT_PATH, HostDirectory
 from kvstore.up.flags import archive_settings, checked_address, https_settings
@@ -116,7 +117,7 @@ def _prepare(
     proxy_options = _configure_proxy(launch, options, extra_flags, is_joined)
     addresses = _addresses(proxy_options) if proxy_options else {}
     given.address, given.archive = request.address, archive_settings(options["archive"])
-    is_first_start = isinstance(host, Unmanaged) and (not host.has_certs or directory.setup_marker.exists())
+    is_first_start = isinstance(host, Unmanaged) and (not host.has_certs or exists(directory.setup_marker))
     if options["archive"] and not (is_joined or (request.address and is_first_start)):
         raise bad_arguments(
             "--archive needs --address at the first start; for an existing cluster, run `kvctl host adopt` and "

@@ -35,7 +35,7 @@ class SuccessorFile:
     def __init__(self, data_dir: str) -> None:
         self.path = os.path.join(os.path.abspath(data_dir), "successor")
 
-    def exists(self) -> bool:
+    def is_present(self) -> bool:
         return os.path.exists(self.path)
 
     def endpoints(self) -> list[Endpoint]:

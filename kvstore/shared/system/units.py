@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from kvstore.shared.path_checks import is_symlink
+
 IDENTITIES = Path("/run/kvstore-up")
 EXTERNAL_MARKER = "external"
 """Exists in IDENTITIES if `kvctl up` uses the operator's endpoints, and so will never have identities to share."""
@@ -12,4 +14,4 @@ CONFIGURATION = Path("/etc/systemd/system")
 
 
 def is_enabled(unit: str) -> bool:
-    return any((wants / unit).is_symlink() for wants in CONFIGURATION.glob("*.wants"))
+    return any(is_symlink(wants / unit) for wants in CONFIGURATION.glob("*.wants"))

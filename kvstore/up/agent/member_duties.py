@@ -16,6 +16,7 @@ from kvstore.client import Client
 from kvstore.hosts import quorum, store, users
 from kvstore.hosts.records import ROOT, Unavailable
 from kvstore.hosts.registrar import Registrar
+from kvstore.shared.path_checks import exists
 from kvstore.up import layout, status
 from kvstore.up.agent.health import Health
 from kvstore.up.agent.jobs import RECONCILE_S, Changes, Job, run_job, until_tick_s
@@ -95,7 +96,7 @@ class MemberDuties:
 
     def _archiving(self, client: Client) -> Job:
         async def poll(_: Changes) -> bool:
-            return not (self._files.path / layout.ARCHIVE_SEEN).exists()
+            return not exists(self._files.path / layout.ARCHIVE_SEEN)
 
         name, run = "apply the archive settings", partial(self._follow_archive, client)
         return Job(name=name, keys=[store.ARCHIVE_KEY], period_s=RECONCILE_S, poll=poll, run=run)

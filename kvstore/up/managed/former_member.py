@@ -6,6 +6,7 @@ backups may need a replaced secret or the operator's archive keys. Operations ra
 
 from __future__ import annotations
 
+from kvstore.shared.path_checks import exists
 from kvstore.up import layout
 from kvstore.up.files import HostFiles, is_log_set_aside
 
@@ -17,7 +18,7 @@ _KEPT = (f"{layout.MEMBER_DATA}.*", f"{layout.CLUSTER_SECRET}.*", layout.ARCHIVE
 def delete_secrets(files: HostFiles) -> bool:
     """Deletes the copies of the member hosts' secrets, and returns whether there were any. The caller has just heard
     from a quorum that this host is a plain one."""
-    if not (files.path / layout.ARCHIVE).exists():
+    if not exists(files.path / layout.ARCHIVE):
         return False
     secret = files.read(layout.CLUSTER_SECRET).strip()
     if other_keys := [key for key in files.read(layout.ARCHIVE_KEY).split() if key != secret]:

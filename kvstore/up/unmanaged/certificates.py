@@ -16,6 +16,7 @@ from kvstore.certs.names import CertsError, Member
 from kvstore.services.certificates.secret import create_secret
 from kvstore.services.readiness import own_address
 from kvstore.shared.certs_layout import CA_KEY
+from kvstore.shared.path_checks import exists
 from kvstore.up import layout
 from kvstore.up.directory import HostDirectory
 from kvstore.up.kinds import ANNOUNCER_USER, PROXY_USER
@@ -41,7 +42,7 @@ class Certificates(Directory):
         """Prepares a new cluster on loopback if there are no certificates. If this host has the CA key, it completes an
         unfinished preparation. Every step can be repeated after an interruption."""
         host = self._host
-        if not self.path.exists() and host.files.has_member_data:
+        if not exists(self.path) and host.files.has_member_data:
             raise CertsError(f"{host.member_data} exists, but {self.path} does not: restore it from a copy")
         if self._has_lost_data():
             raise CertsError(
@@ -49,23 +50,23 @@ class Certificates(Directory):
                 f"`kvctl host recover --from BACKUP`, or replace this member. To create a new, empty cluster, delete "
                 f"{self.path}"
             )
-        if not self.path.exists():
+        if not exists(self.path):
             host.files.remove(layout.ENDPOINTS)
             require_free(FIRST_MEMBER.hosts[0], ports)
-        if not self.path.exists() or ((self.path / CA_KEY).exists() and not host.files.has_member_data):
+        if not exists(self.path) or (exists(self.path / CA_KEY) and not host.files.has_member_data):
             files.write(host.setup_marker, b"")
-        if not host.setup_marker.exists():
+        if not exists(host.setup_marker):
             return
-        if not settings.members(self) or not self.holder("client", "root").path.exists():
+        if not settings.members(self) or not exists(self.holder("client", "root").path):
             create_cluster(self, [FIRST_MEMBER], ports, VALIDITY, VALIDITY)
-        missing_users = [user for user in USERS if not self.holder("client", user).path.exists()]
+        missing_users = [user for user in USERS if not exists(self.holder("client", user).path)]
         create_clients(self, missing_users, VALIDITY)
         create_secret(str(self.secret))
 
     def _has_lost_data(self) -> bool:
         """Returns whether the member would found its cluster a second time. A directory from `kvctl certs init` that
         has never been used has no proxy secret, or names the several members that found the cluster together."""
-        if self._host.files.has_member_data or self._host.setup_marker.exists() or not self.secret.exists():
+        if self._host.files.has_member_data or exists(self._host.setup_marker) or not exists(self.secret):
             return False
         member = self.own_member()
         values = settings.read(member) if member else {}
@@ -106,7 +107,7 @@ class Certificates(Directory):
         """Raises CertsError unless the parts have their certificates."""
         for user in USERS:
             path = self.holder("client", user).certificate_path
-            if not path.exists():
+            if not exists(path):
                 raise CertsError(
                     f"{path} does not exist: copy clients/{user} from the directory of the CA, "
                     f"where `kvctl certs create-client {user}` creates it"

@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 from kvstore.certs import settings
 from kvstore.certs.names import CertsError
+from kvstore.shared.path_checks import exists
 from kvstore.up import layout
 from kvstore.up.directory import HostDirectory
 from kvstore.up.kinds import External
@@ -56,6 +57,6 @@ def with_old_member(directory: HostDirectory, wanted: Join) -> Join:
         raise CertsError(
             f"this host's member is at {address}: join without --address, and change the address afterward"
         )
-    held = [holder.label for holder in (member, certs.holder("client", "root")) if holder.path.exists()]
+    held = [holder.label for holder in (member, certs.holder("client", "root")) if exists(holder.path)]
     client_port, peer_port = ports_of(values)
     return replace(wanted, address=address, client_port=client_port, peer_port=peer_port, held=held)

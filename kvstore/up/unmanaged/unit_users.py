@@ -16,6 +16,7 @@ from kvstore.client import Client, ClientError
 from kvstore.hosts import users
 from kvstore.hosts.grants import PRESETS
 from kvstore.shared.certs_layout import CA_KEY
+from kvstore.shared.path_checks import exists
 from kvstore.up import layout
 from kvstore.up.files import HostFiles
 from kvstore.up.kinds import ROOT_USER, Unmanaged, identify
@@ -44,11 +45,11 @@ class UnitUsers:
 
     async def _provide(self) -> None:
         path = self._files.path
-        missing = [user for user in UNIT_USERS.values() if not _directory(path, user).exists()]
+        missing = [user for user in UNIT_USERS.values() if not exists(_directory(path, user))]
         if self._has_users and not missing:
             return
         root = _directory(path, ROOT_USER)
-        can_issue = root.exists() and (path / layout.CERTS / CA_KEY).exists()
+        can_issue = exists(root) and exists(path / layout.CERTS / CA_KEY)
         if not can_issue or not isinstance(identify(path), Unmanaged):
             return
         if not self._has_users:
@@ -65,7 +66,7 @@ class UnitUsers:
 async def revoke(client: Client, path: Path) -> None:
     """Revokes and deletes the certificates in a host's directory. Raises ClientError and OSError."""
     for user in UNIT_USERS.values():
-        if _directory(path, user).exists():
+        if exists(_directory(path, user)):
             labels = [f"clients/{user}"]
             await users.revoke(client, labels, users.issued_so_far_s(labels, await users.revoked(client)))
             shutil.rmtree(_directory(path, user))

@@ -20,6 +20,7 @@ from kvstore.cli.commands.status.command import directory_option
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import Command, Settings, flag
 from kvstore.shared.durations import parse_duration
+from kvstore.shared.path_checks import exists
 from kvstore.up import status
 from kvstore.up.decisions import MEMBER
 from kvstore.up.files import HostFiles
@@ -61,7 +62,7 @@ def settings(connection: Settings, /, path: str, **options: Any) -> None:
     """
     form = output_format(connection)
     with own_directory(connection, path) as directory:
-        if not directory.files.identity("admin").exists():
+        if not exists(directory.files.identity("admin")):
             raise CommandFailed(
                 "this is not a member host of a managed cluster: use one, or run `kvctl host adopt`"
             )
