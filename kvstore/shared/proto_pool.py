@@ -2,7 +2,7 @@
 
 protoc's own modules register etcd's message names in protobuf's default pool. So do aetcd and python-etcd3. A name can
 be registered only once, so with the default pool a process could not import kvstore together with either library. This
-module needs protobuf 4.25 or later.
+module needs protobuf 5.27 or later.
 """
 
 from __future__ import annotations

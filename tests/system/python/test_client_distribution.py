@@ -81,7 +81,7 @@ with running_member(folder="member") as member, member.client() as client:
 
 def test_installation_from_a_git_url_works_with_the_oldest_protobuf(repository, tmp_path):
     url = f"git+file://{repository}#subdirectory=deploy/client"
-    run_tutorial(Environment(tmp_path, url, "protobuf==4.25.0"))
+    run_tutorial(Environment(tmp_path, url, "protobuf==5.27.0"))
 
 
 @pytest.mark.parametrize(
