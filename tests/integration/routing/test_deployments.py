@@ -124,8 +124,8 @@ class Deployer:
         for backend in backends:
             await backend.stop()
 
-    async def deploy(self, version, old, behaviour):
-        """Deploys a version, and yields once when it has 20% of the traffic.
+    async def deploy(self, version, old, behaviour, percent):
+        """Deploys a version, and yields once when it has `percent` of the traffic.
 
         If the version becomes ready in time, it replaces `old`. Otherwise it is stopped, and the generator does not
         yield."""
@@ -136,7 +136,7 @@ class Deployer:
         await asyncio.gather(*behaviour_tasks)
         assert is_ready is (behaviour is good), self.stderr.decode()
         if is_ready:
-            await self.shift(f"--tag={version}", "--share=20%")
+            await self.shift(f"--tag={version}", f"--share={percent}%")
             yield
             await self.shift(f"--tag={version}", "--share=100%")
         await self.stop(old if is_ready else version)
@@ -168,9 +168,10 @@ async def run_deployments(kind, env, folder, behaviours):
         for number, behaviour in enumerate(behaviours, start=1):
             version = f"v{number}"
             start_offsets = [len(client.names) for client in clients]
-            async for _ in deployer.deploy(version, current_version, behaviour):
-                if kind != "caddy":  # Its template honors no traffic split except 0%.
-                    await until_share(clients, version, 0.2)
+            percent = 0 if kind == "caddy" else 20  # Its template has no weights, so a split is rejected.
+            async for _ in deployer.deploy(version, current_version, behaviour, percent):
+                if percent:
+                    await until_share(clients, version, percent / 100)
                 if number == len(behaviours) // 2 + 1:
                     await proxy.reload()
             if behaviour is good:
