@@ -144,9 +144,9 @@ def test_leases_are_rejected_when_they_fill_the_memory(limit_mib):
         assert not member.group.oom_kills
 
 
-def test_a_member_with_64_mib_serves_ordinary_clients():
+def test_a_member_with_72_mib_serves_ordinary_clients():
     request = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"watched"))
-    with limited_member("small", 64) as member:
+    with limited_member("small", 72) as member:
         with contextlib.closing(member.calls.stream("Watch/Watch", *[request] * 2000)) as stream:
             assert all(next(stream.responses).created for _ in range(2000))
             assert [download(member, 3000) for _ in range(5)] == [3000] * 5

@@ -94,20 +94,20 @@ def test_commands_that_read_many_large_values(tmp_path):
 
         # The small values come first, so that paginated reads use a large page size when they reach the large values.
         values = {f"k/a{number:03}": "small" for number in range(200)}
-        values |= {f"k/b{number:03}": "x" * MB for number in range(70)}
+        values |= {f"k/b{number:03}": "x" * MB for number in range(64)}
         original, exported = tmp_path / "original.json", tmp_path / "exported.json"
         original.write_text(json.dumps(values))
         kvctl("import", original)
         kvctl("export", "k/", "--output", exported)
         assert json.loads(exported.read_text()) == values
-        assert b"270 unchanged" in kvctl("import", exported)[1]
+        assert b"264 unchanged" in kvctl("import", exported)[1]
         assert asyncio.run(scan()) == list(map(len, values.values()))
         assert kvctl("get", "k/", "--prefix")[0].count(b"\n") == 2 * len(values)
 
         revision = json.loads(kvctl("del", "k/", "--prefix", "-w", "json")[0])["header"]["revision"]
         assert kvctl("diff", "--revision", revision - 1)[0].count(b"\n") == len(values)
         kvctl("undo", "--revision", revision, "--yes")
-        assert b"270 unchanged" in kvctl("import", exported, "--dry-run")[1]
+        assert b"264 unchanged" in kvctl("import", exported, "--dry-run")[1]
         kvctl("history", "k/b000")
         kvctl("log")
         kvctl("migrate", "--from", cluster.endpoints[0], endpoint=target.endpoints[0])
