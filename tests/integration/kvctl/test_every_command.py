@@ -50,6 +50,7 @@ INVOCATIONS = {
             "undo": "--revision 2 --yes",
             "diff": "--revision 1",
             "route xds-bootstrap": f"grpc --server {UNREACHABLE_ADDRESS}",
+            "services password": "team",
             "completion": "bash",
             "certs init": "127.0.0.1",
             "certs create-ca": "",
