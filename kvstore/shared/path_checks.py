@@ -1,4 +1,4 @@
-"""Tests of a path that raise OSError if they cannot tell.
+"""Checks whether a path exists, and raises OSError if that cannot be determined.
 
 The methods of Path return False for any error, so a directory that the user may not read would look empty, and a
 command would advise creating its contents again.
