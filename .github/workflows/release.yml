@@ -27,9 +27,10 @@ jobs:
     runs-on: ubuntu-24.04
     container:
       image: python:3.15-bookworm # Debian 12, so that the Debian package loads with that release's C library
-      options: --privileged # the package is tried in namespaces of its own
+      options: --privileged --init # the tests start Docker engines and boot systemd
       volumes:
-        - /usr/bin/docker:/usr/bin/docker # the client that fits the runner's engine
+        - /tmp # an overlay file system cannot keep its changes on the container's own overlay
+        - /usr/bin/docker:/usr/local/bin/docker # the client that fits the runner's engine; Debian's goes to /usr/bin
     permissions:
       contents: write
       packages: write
@@ -46,7 +47,7 @@ jobs:
       - uses: actions/setup-node@v6
         with:
           node-version: 26
-      - run: tools/install-packages test
+      - run: tools/install-packages verify
       - uses: actions/download-artifact@v7
         with:
           name: arm64
