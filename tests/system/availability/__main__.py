@@ -44,7 +44,8 @@ def parse_arguments():
     arguments = parser.parse_args()
     if unknown := [pattern for pattern in arguments.rows if not fnmatch.filter(ROWS, pattern)]:
         parser.error(f"no row matches {unknown[0]!r}; the rows are {', '.join(ROWS)}")
-    if arguments.record and (arguments.release or arguments.rows or os.environ.get("STAND_IN")):
+    arguments.is_publishable = not (arguments.release or arguments.rows or os.environ.get("STAND_IN"))
+    if arguments.record and not arguments.is_publishable:
         parser.error("--record needs all rows, a wheel of this checkout and a real engine")
     return arguments
 
@@ -72,12 +73,12 @@ def run_row(name, product, directory):
     return result
 
 
-def record(results, wheel):
+def save(results, wheel):
     version, today = wheel.name.split("-")[1], datetime.date.today()
     source = f"version {version} with its unreleased changes" if is_unreleased() else f"version {version}"
     contents = {"source": f"{source}, on {os.cpu_count()} cores ({today})", "rows": results}
-    table.RECORD.write_text(json.dumps(contents, indent=1) + "\n")
-    table.PAGE.write_text(table.page(contents))
+    table.LAST_RUN.parent.mkdir(exist_ok=True)
+    table.LAST_RUN.write_text(json.dumps(contents, indent=1) + "\n")
 
 
 def is_unreleased():
@@ -104,8 +105,10 @@ def main():
         results = dict(zip(names, pool.map(lambda name: run_row(name, product, directory / name), names)))
     if failed := [name for name in names if table.violations(name, results[name])]:
         return f"{len(failed)} of {len(names)} rows are not as expected: {' '.join(failed)}"
+    if arguments.is_publishable:
+        save(results, wheel)
     if arguments.record:
-        record(results, wheel)
+        table.publish(table.LAST_RUN)
     shutil.rmtree(directory)
     print("All rows are as expected.")
     return 0

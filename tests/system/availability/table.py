@@ -1,10 +1,14 @@
-"""Judges the results of the availability table, and prints them. As a program, it writes the published page.
+"""Judges the results of the availability table, and prints them. As a program, it writes the published page:
+
+    python -m tests.system.availability.table                           from the published results
+    python -m tests.system.availability.table build/availability.json   from the last complete run
 
 A row's result is {"cells": {COLUMN: CELL}}, with "error" if its event did not happen as planned. A cell has the number
 of "requests", the numbers of failed "gets" and "posts", "has_recovered", and the count of each of the "problems".
 """
 
 import json
+import sys
 from pathlib import Path
 
 from tests.system.availability.https import GUNICORN_WORKERS
@@ -14,6 +18,8 @@ from tests.system.availability.visitors import GET_VISITORS, PAGE_S, PATIENCE_S,
 
 ROOT = Path(__file__).parents[3]
 RECORD, PAGE = ROOT / "docs/measurements/availability.json", ROOT / "docs/generated/availability.md"
+LAST_RUN = ROOT / "build/availability.json"
+"""The results of the last complete run that was as expected, so that publishing them needs no second run."""
 NO_FAILURES = Limit(0, 0, "")
 INTRODUCTION = """\
 # Availability during restarts and outages
@@ -128,5 +134,12 @@ def _cell_text(row, column, cell, notes):
     return describe(cell)
 
 
+def publish(file):
+    """Writes RECORD and PAGE from a file of results."""
+    text = file.read_text()
+    PAGE.write_text(page(json.loads(text)))
+    RECORD.write_text(text)
+
+
 if __name__ == "__main__":
-    PAGE.write_text(page(json.loads(RECORD.read_text())))
+    publish(Path(sys.argv[1]) if sys.argv[1:] else RECORD)
