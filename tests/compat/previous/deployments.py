@@ -86,10 +86,13 @@ class Site:
             await self.announcers[name].wait_line("ready after", 60)
 
     async def _release(self, routes, percent):
+        shift = partial(self._kvctl, "services", "shift", self.service, "--tag=v2")
         self.percent = percent
-        if percent is not None:
-            await self._kvctl("services", "shift", self.service, "--tag=v2", f"--share={percent}%")
+        if percent is not None:  # A version can get a larger share only once it runs.
+            await shift("--share=0%")
         await self._announce(self.service, routes, "v2-a")
+        if percent:
+            await shift(f"--share={percent}%")
 
     async def _drain(self, name, *flags):
         await self._kvctl("drain", f"{self.service}/{name}", *flags)
