@@ -20,7 +20,7 @@ from tools.launcher.routing import http_server
 class Site:
     """A host with sticky sessions and routes that cover each other, whose instances run `kvctl announce`."""
 
-    routers, sticky_routers = tuple(SITE_PROXIES), ("builtin", "caddy")
+    sticky_routers = ("builtin", "caddy")
     concurrency = 4
     """The number of histories that may run at a time. Each has its own host and services."""
     plans = (
@@ -28,6 +28,11 @@ class Site:
         ("move", "route"),
     )
     """Every seed covers each kind of release with each change of the routes. The seed decides the rest."""
+
+    @staticmethod
+    def routers(plan):
+        """Returns the routers for a plan. Caddy's template has no weights, so a canary's split would be rejected."""
+        return tuple(name for name in SITE_PROXIES if name != "caddy" or "canary" not in plan)
 
     def __init__(self, stack, rng, env, number):
         self.stack, self.rng, self.env, self.plan = stack, rng, env, self.plans[number]
@@ -107,11 +112,15 @@ class Site:
 class Containers(Project):
     """A Compose project behind the built-in proxy, with a HEALTHCHECK that has Docker's default interval."""
 
-    routers, sticky_routers, concurrency, has_split = ("builtin",), (), 1, False
+    sticky_routers, concurrency, has_split = (), 1, False
     plans = (("add", "split", "move", "swap", "scale", "disturb", "restart", "restart_with_early_probe"),)
     urls = tuple(f"{route}/" for route in ROUTES)
     pause_s = 0.01
     check = healthcheck(retries=1, start_period_s=60)
+
+    @staticmethod
+    def routers(plan):
+        return ("builtin",)
 
     def __init__(self, stack, rng, env, number):
         super().__init__(stack, rng)

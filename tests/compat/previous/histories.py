@@ -96,23 +96,22 @@ async def run(builds, kind, seed, directory, suspects):
     """Returns the differences of one run. If there are `suspects`, it runs only what is needed to reproduce them."""
     found, slots = {}, asyncio.Semaphore(kind.concurrency)
 
-    def routers_of(differences):
-        return sorted({one.router for one in differences} or kind.routers)
-
-    async def play_on_both(history):
+    async def play_on_both(history, routers, sides):
         wanted = [one for one in suspects if one.history == history]
         last = max((one.position for one in wanted), default=None)
+        routers = sorted({one.router for one in wanted}) or routers
         async with slots:
-            seen = await together(
-                play(kind, seed, history, routers_of(wanted), last, *side) for side in sides
-            )
+            seen = await together(play(kind, seed, history, routers, last, *side) for side in sides)
         found.update(differences(history, *seen))
 
-    async with contextlib.AsyncExitStack() as stack:
-        sides = await together(
-            start_routers(stack, build, routers_of(suspects), directory) for build in builds
-        )
-        await together(map(play_on_both, {one.history for one in suspects} or range(len(kind.plans))))
+    histories_by_routers = {}
+    for history in {one.history for one in suspects} or range(len(kind.plans)):
+        histories_by_routers.setdefault(kind.routers(kind.plans[history]), []).append(history)
+    for routers, histories in histories_by_routers.items():
+        needed = sorted({one.router for one in suspects if one.history in histories} or routers)
+        async with contextlib.AsyncExitStack() as stack:
+            sides = await together(start_routers(stack, build, needed, directory) for build in builds)
+            await together(play_on_both(history, needed, sides) for history in histories)
     return {one: detail for one, detail in found.items() if one in suspects or not suspects}
 
 
