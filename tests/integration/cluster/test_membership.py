@@ -17,6 +17,10 @@ from tools.launcher.cluster import new_member, running_cluster
 from tools.launcher.programs import program_path
 from tools.launcher.waiting import wait_for
 
+CATCH_UP_S = 120.0
+"""The seconds in which a new member must replay the log, which keeps growing under load. On a busy host, that takes
+longer than the default wait."""
+
 
 def etcdctl(cluster, *words):
     endpoints = ",".join(member.endpoint for member in cluster.running)
@@ -24,7 +28,7 @@ def etcdctl(cluster, *words):
     return subprocess.run(command, capture_output=True, text=True, timeout=30)
 
 
-def retry_etcdctl(cluster, *words):
+def retry_etcdctl(cluster, *words, **wait_options):
     """Repeats an etcdctl command until it succeeds, because members may reject it temporarily. Returns its output."""
     attempts = []
 
@@ -32,7 +36,7 @@ def retry_etcdctl(cluster, *words):
         attempts.append(etcdctl(cluster, *words))
         return attempts[-1].returncode == 0
 
-    wait_for(attempt, lambda: f"etcdctl {' '.join(words)}: {attempts[-1].stderr}")
+    wait_for(attempt, lambda: f"etcdctl {' '.join(words)}: {attempts[-1].stderr}", **wait_options)
     return attempts[-1].stdout
 
 
@@ -56,11 +60,11 @@ def grow(cluster, member):
     result = etcdctl(cluster, "member", "promote", member_id)
     assert result.returncode != 0 or member.has_logged("ready to serve client requests")
     member.start()
-    retry_etcdctl(cluster, "member", "promote", member_id)
+    retry_etcdctl(cluster, "member", "promote", member_id, timeout_s=CATCH_UP_S)
     if len(cluster.members) > 2:  # a cluster of two voters cannot tolerate a failure
         member.kill()
         member.start()
-    wait_for(member.is_voter, f"{member.name} votes")
+    wait_for(member.is_voter, f"{member.name} votes", CATCH_UP_S)
 
 
 def members_by_url(cluster):
