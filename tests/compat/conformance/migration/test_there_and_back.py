@@ -78,7 +78,8 @@ def migrate_to_etcd(cluster, folder, stack, random):
             return new_etcd, victim
         if "new snapshot" in kvctl.log_tail(300):  # a lease with a TTL of 2 s can expire while kvctl is down
             new_etcd = restore_into_etcd(cluster, folder / f"{number}", stack)
-            kvctl.command = cutover_command(cluster, new_etcd, folder)
+            # The old state file belongs to the old target.
+            kvctl.command = cutover_command(cluster, new_etcd, folder / f"{number}")
         kvctl.start()
     raise AssertionError(f"the cutover failed after killing {victim}: {kvctl.log_tail()}")
 
