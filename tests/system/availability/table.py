@@ -1,7 +1,7 @@
 """Judges the results of the availability table, and prints them. As a program, it writes the published page:
 
     python -m tests.system.availability.table                           from the published results
-    python -m tests.system.availability.table build/availability.json   from the last complete run
+    python -m tests.system.availability.table build/availability.json   from the last complete run that passed
 
 A row's result is {"cells": {COLUMN: CELL}}, with "error" if its event did not happen as planned. A cell has the number
 of "requests", the numbers of failed "gets" and "posts", "has_recovered", and the count of each of the "problems".
