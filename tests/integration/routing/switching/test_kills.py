@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.services.deployment import switch as switch_module
+from kvstore.services.deployment import writes as writes_module
 from kvstore.services.deployment.observation import Request, SwitchFailed
 from kvstore.services.deployment.observer import Surroundings
 from kvstore.services.deployment.switch import Switch
@@ -116,6 +117,8 @@ class Deployment:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(switch_module, "monotonic", lambda: clock[0])
             patch.setattr(switch_module, "sleep", pause)
+            # The store's clock is real. A stall must not end the run's lease, which would admit NEW beside OLD.
+            patch.setattr(writes_module, "RECONNECT_S", 60)
             try:
                 try:
                     await switch.run(client)
