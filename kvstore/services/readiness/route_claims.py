@@ -218,18 +218,21 @@ class RouteClaims:
                 else:
                     await race(*(wait_event(self._client, "ANY", key, revision + 1) for key in watched_keys))
 
-    async def _foreign_owners(self) -> dict[Route, str]:
-        """Returns the instance's routes that another service owns, each with that service."""
+    async def _owners(self) -> dict[Route, str]:
+        """Returns the owner of each of the instance's routes, or "" for an unclaimed route."""
         if (owner_of := _owner_lookups.get(self._client)) is not None:
-            owners = {route: owner_of(str(route)) for route in self._routes}
-        else:
-            owners = await load_owners(self._client, self._routes)
-        return {route: owner for route, owner in owners.items() if owner not in ("", self._service)}
+            return {route: owner_of(str(route)) for route in self._routes}
+        return await load_owners(self._client, self._routes)
 
     async def _find_conflicts(self) -> None:
         routes, self._checked_routes = self._routes, []  # A search that is canceled is repeated.
         await asyncio.sleep(SETTLE_S)
-        self._foreign_routes = set(await self._foreign_owners())
+        # A route without any claim has just lost them, and its previous owner must be the first to claim it again.
+        self._foreign_routes = {
+            route
+            for route, owner in (await self._owners()).items()
+            if (owner != self._service if owner else route in self._foreign_routes)
+        }
         self._checked_routes = routes
         if not self._foreign_routes:
             self._report_at = None
@@ -242,11 +245,12 @@ class RouteClaims:
             await asyncio.sleep(self._report_at - asyncio.get_running_loop().time())
             with contextlib.suppress(PermissionDenied):
                 service = self._service
-                for route, owner in (await self._foreign_owners()).items():
-                    self._warn(
-                        f"the route {route} belongs to the service {owner}, so {service} does not receive "
-                        f"its requests; to hand it over, run `kvctl services release '{route}' --to {service}`"
-                    )
+                for route, owner in (await self._owners()).items():
+                    if owner not in ("", service):
+                        self._warn(
+                            f"the route {route} belongs to the service {owner}, so {service} does not receive "
+                            f"its requests; to hand it over, run `kvctl services release '{route}' --to {service}`"
+                        )
         await self._changed.wait()
 
     def _remedy(self) -> str:
