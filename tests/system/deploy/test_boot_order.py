@@ -1,6 +1,7 @@
 """Boots every shipped unit and every unit text of the manual without its dependencies, and then restores them.
 
-The tests share one machine and run in order, because each boot is expensive.
+Each check continues on the machine that the previous one left, because each boot is expensive. They form one test, so
+that neither parallel workers nor a resumed run can separate them.
 """
 
 import re
@@ -15,7 +16,7 @@ from tools.launcher.hosts import run_shell
 from tools.launcher.programs import require_root
 from tools.launcher.waiting import wait_for
 
-pytestmark = [pytest.mark.deep, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.deep, pytest.mark.timeout(1800)]
 MANUAL = [
     (page.stem, text)
     for page in sorted(ROOT.glob("docs/**/*.md"))
@@ -92,11 +93,11 @@ def without_test_context(monkeypatch):
     monkeypatch.delenv("KVCTL_CONFIG")  # Commands in the machine would inherit it.
 
 
-@pytest.fixture(scope="module")
-def machine(tmp_path_factory):
+@pytest.fixture
+def machine(tmp_path):
     require_root("boot a system with systemd-nspawn")
     with system() as root:
-        shutil.copy(package(tmp_path_factory.mktemp("package")), root / "kvstore.deb")
+        shutil.copy(package(tmp_path), root / "kvstore.deb")
         for name, text in FILES.items():
             write(root / name, text)
         host = Machine(root)
@@ -118,7 +119,7 @@ def test_no_unit_is_left_out():
     assert shipped == others.union(CLIENTS.replace("@shop", "@").split())
 
 
-def test_archive_setting_warns_only_if_the_unit_cannot_write(machine):
+def check_archive_setting_warns_only_if_the_unit_cannot_write(machine):
     machine.add_address("10.0.0.1")
     machine.add_address("10.0.1.1")
     machine.check_output(f"{MOUNT_BACKUP}; {MOUNT_LOG}; systemctl enable --now kvstore-up")
@@ -131,7 +132,7 @@ def test_archive_setting_warns_only_if_the_unit_cannot_write(machine):
     machine.wait("ls /backup/kv/*/*.base && kvctl status")
 
 
-def test_archive_follows_a_replaced_volume(machine):
+def check_archive_follows_a_replaced_volume(machine):
     machine.check_output("systemctl restart kvstore-up")
     machine.wait("kvctl status")
     machine.check_output("umount -l /backup; mv /volumes/{backup,old}")
@@ -140,7 +141,7 @@ def test_archive_follows_a_replaced_volume(machine):
     machine.wait("find /backup/kv -type f -newer /swapped | grep . && kvctl status")
 
 
-def test_units_wait_for_a_late_host(machine):
+def check_units_wait_for_a_late_host(machine):
     machine.check_output(f"systemctl enable {CLIENTS} kvstore-backup.timer")
     machine.check_output("systemctl add-wants multi-user.target shop.service web@9001.service")
     machine.check_output("mv /etc/kvstore/up.env /up.env")
@@ -157,13 +158,13 @@ def test_units_wait_for_a_late_host(machine):
     machine.wait(f"{SITE} && {ROUTER}")
 
 
-def test_failed_snapshot_is_a_finding_until_one_succeeds(machine):
+def check_failed_snapshot_is_a_finding_until_one_succeeds(machine):
     machine.wait_problem("the last hourly snapshot failed")
     machine.check_output(block("backup", "kvstore-backup.timer"))
     machine.wait("kvctl status")
 
 
-def test_missing_snapshot_volume_is_a_finding(machine):
+def check_missing_snapshot_volume_is_a_finding(machine):
     unit = machine.root / r"etc/systemd/system/var-lib-kvstore\x2dbackups.mount"
     write(unit, "[Mount]\nWhat=missing\nWhere=/var/lib/kvstore-backups\nType=ext4")
     machine.check_output("systemctl daemon-reload")
@@ -174,7 +175,7 @@ def test_missing_snapshot_volume_is_a_finding(machine):
     machine.wait("kvctl status")
 
 
-def test_sites_are_served_without_the_private_address_and_the_volumes(machine):
+def check_sites_are_served_without_the_private_address_and_the_volumes(machine):
     machine.check_output("kvctl put greeting hello")
     # Without this record, the member tries to create the archive's directory, as a new member does.
     machine.check_output("rm /var/lib/kvstore-up/member.etcd/member/archive-url")
@@ -194,7 +195,7 @@ def test_sites_are_served_without_the_private_address_and_the_volumes(machine):
     assert machine.check_output("systemctl show -P MainPID kvstore-up") == supervisor
 
 
-def test_sites_are_served_while_the_engine_hangs_and_the_status_port_is_taken(machine):
+def check_sites_are_served_while_the_engine_hangs_and_the_status_port_is_taken(machine):
     machine.check_output("systemctl stop kvstore-up; systemctl start --no-block docker occupant@8001")
     machine.wait(VISIT + "127.0.0.1:8001")
     machine.check_output("systemctl start kvstore-up")
@@ -204,7 +205,7 @@ def test_sites_are_served_while_the_engine_hangs_and_the_status_port_is_taken(ma
     machine.wait(f"{METRICS} && {SITE} && kvctl status")
 
 
-def test_units_use_a_late_standalone_member_by_default(machine):
+def check_units_use_a_late_standalone_member_by_default(machine):
     machine.check_output(
         "systemctl disable --now kvstore-up; rm -r /var/lib/kvstore-up /backup/kv/*; chown kvstore /backup/kv; "
         "echo KVSTORE_ARCHIVE_URL=file:///backup/kv > /etc/kvstore/member.env"
@@ -219,8 +220,20 @@ def test_units_use_a_late_standalone_member_by_default(machine):
     machine.wait("ls /backup/kv/*/*.base")
 
 
-def test_units_do_not_wait_for_a_host_of_an_external_cluster(machine):
+def check_units_do_not_wait_for_a_host_of_an_external_cluster(machine):
     write(
         machine.root / "etc/kvstore/up.env", "OPTIONS=--endpoints 127.0.0.1:2379 --listen :80 --engine none"
     )
     machine.check_output("systemctl enable --now kvstore-up; systemctl start kvstore-backup")
+
+
+def test_units_wait_for_each_missing_dependency(machine):
+    check_archive_setting_warns_only_if_the_unit_cannot_write(machine)
+    check_archive_follows_a_replaced_volume(machine)
+    check_units_wait_for_a_late_host(machine)
+    check_failed_snapshot_is_a_finding_until_one_succeeds(machine)
+    check_missing_snapshot_volume_is_a_finding(machine)
+    check_sites_are_served_without_the_private_address_and_the_volumes(machine)
+    check_sites_are_served_while_the_engine_hangs_and_the_status_port_is_taken(machine)
+    check_units_use_a_late_standalone_member_by_default(machine)
+    check_units_do_not_wait_for_a_host_of_an_external_cluster(machine)

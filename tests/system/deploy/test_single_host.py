@@ -1,6 +1,7 @@
 """Follows docs/how-to/production.md and announce.md on a single host without --address, with a real systemd and Pebble.
 
-The tests share one machine and run in order, because each boot is expensive.
+Each check continues on the machine that the previous one left, because each boot is expensive. They form one test, so
+that neither parallel workers nor a resumed run can separate them.
 """
 
 import re
@@ -18,7 +19,7 @@ from tools.launcher.pebble import running_pebble
 from tools.launcher.programs import require_program, require_root
 from tools.launcher.waiting import wait_for
 
-pytestmark = [pytest.mark.deep, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.deep, pytest.mark.timeout(1800)]
 (OWN_UNIT,) = [
     each.text for each in blocks((ROOT / "docs/how-to/announce.md").read_text()) if each.language == "ini"
 ]
@@ -104,12 +105,12 @@ def without_test_context(monkeypatch):
     monkeypatch.delenv("KVCTL_CONFIG")  # Commands in the machine would inherit it.
 
 
-@pytest.fixture(scope="module")
-def host(tmp_path_factory):
+@pytest.fixture
+def host(tmp_path):
     require_root("boot a system with systemd-nspawn")
     with system() as root:
         install_node(root)
-        shutil.copy(package(tmp_path_factory.mktemp("package")), root / "kvstore.deb")
+        shutil.copy(package(tmp_path), root / "kvstore.deb")
         for name, text in FILES.items():
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             (root / name).write_text(text)
@@ -121,7 +122,7 @@ def host(tmp_path_factory):
             machine.cut_power()
 
 
-def test_a_service_file_and_a_unit_with_its_own_user_are_served(host, tmp_path):
+def check_a_service_file_and_a_unit_with_its_own_user_are_served(host, tmp_path):
     with running_pebble(tmp_path, 80, enter=host.enter_network) as pebble:
         shutil.copy(pebble.server_ca, host.root / "etc/pebble.pem")
         shutil.copy(pebble.root, host.root / "etc/root.pem")
@@ -137,14 +138,14 @@ def test_a_service_file_and_a_unit_with_its_own_user_are_served(host, tmp_path):
     assert "arning" not in host.check_output("journalctl -u api -o cat")
 
 
-def test_the_router_and_the_backup_work(host):
+def check_the_router_and_the_backup_work(host):
     # The unit of announce.md has the page's port.
     host.check_output(block("production", "kvstore-route@web").replace(":8080", ":8081"))
     host.wait(lambda: host.visit_router() == SITES["blog.example/"])
     host.check_output("systemctl start kvstore-backup; kvctl snapshot status /var/lib/kvstore-backups/*")
 
 
-def test_an_identity_has_only_the_permissions_of_its_job(host):
+def check_an_identity_has_only_the_permissions_of_its_job(host):
     commands = {
         "get --prefix /kvstore/services/": {"announcer", "router", "backup"},
         "del /kvstore/services/none/none": {"announcer"},
@@ -157,7 +158,7 @@ def test_an_identity_has_only_the_permissions_of_its_job(host):
         assert {identity for identity in IDENTITIES if host.allows(identity, command)} == expected, command
 
 
-def test_only_its_group_can_read_an_identity(host):
+def check_only_its_group_can_read_an_identity(host):
     for group in ("nogroup", *(f"kvstore-{identity}" for identity in IDENTITIES)):
         for identity in IDENTITIES:
             read = f"runuser -u nobody -g {group} -- cat /run/kvstore-up/{identity}/client.key"
@@ -168,7 +169,7 @@ def test_only_its_group_can_read_an_identity(host):
     host.check_output("systemctl stop outsider")
 
 
-def test_commands_have_the_documented_restrictions(host):
+def check_commands_have_the_documented_restrictions(host):
     assert host.visit("blog.example/limits") == "ok EPERM EROFS ENOENT"
     assert host.run("test -e /tmp/file").returncode == 1
     host.check_output(
@@ -179,7 +180,7 @@ def test_commands_have_the_documented_restrictions(host):
     host.wait(lambda: host.visit("blog.example/limits") == "ok EPERM EROFS ok")
 
 
-def test_the_status_shows_a_crashing_service_file(host):
+def check_the_status_shows_a_crashing_service_file(host):
     (host.root / "srv/blog/broken").touch()
     host.check_output("kill -KILL $(cat /proc/$(systemctl show -P MainPID kvstore-services)/task/*/children)")
     host.wait_status(1, "blog.*the command exited with status 3")
@@ -187,7 +188,7 @@ def test_the_status_shows_a_crashing_service_file(host):
     host.wait_served()
 
 
-def test_a_crashed_unit_is_deregistered(host):
+def check_a_crashed_unit_is_deregistered(host):
     host.check_output("kill -KILL $(cat /proc/$(systemctl show -P MainPID api)/task/*/children)")
     host.wait(lambda: "api.service" in host.check_output("systemctl --failed"))
     host.wait_status(0, r"api\.example\S* removed")
@@ -195,14 +196,14 @@ def test_a_crashed_unit_is_deregistered(host):
     host.wait_served()
 
 
-def test_everything_returns_after_a_reboot(host):
+def check_everything_returns_after_a_reboot(host):
     host.reboot()
     host.wait_served()
     host.wait(lambda: host.visit_router() == SITES["blog.example/"])
     host.check_output("systemctl start kvstore-backup")
 
 
-def test_running_units_find_a_host_that_is_started_later(host):
+def check_running_units_find_a_host_that_is_started_later(host):
     host.check_output("systemctl disable kvstore-up")
     host.reboot()
     for unit in ("api", "kvstore-services", "kvstore-announce@nginx", "kvstore-route@web"):
@@ -214,7 +215,7 @@ def test_running_units_find_a_host_that_is_started_later(host):
     assert host.main_pids() == pids
 
 
-def test_adoption_replaces_the_identities(host):
+def check_adoption_replaces_the_identities(host):
     pids = host.main_pids()
     host.check_output("cp -r /run/kvstore-up/backup /old; kvctl host adopt --address 127.0.0.1")
     host.wait(lambda: host.run("cmp /run/kvstore-up/backup/client.crt /old/client.crt").returncode == 1)
@@ -228,3 +229,16 @@ def test_adoption_replaces_the_identities(host):
     host.check_output("systemctl start nginx")
     host.wait(lambda: host.run(shop).returncode == 0)
     assert host.main_pids() == pids
+
+
+def test_a_host_serves_through_crashes_reboots_and_adoption(host, tmp_path):
+    check_a_service_file_and_a_unit_with_its_own_user_are_served(host, tmp_path)
+    check_the_router_and_the_backup_work(host)
+    check_an_identity_has_only_the_permissions_of_its_job(host)
+    check_only_its_group_can_read_an_identity(host)
+    check_commands_have_the_documented_restrictions(host)
+    check_the_status_shows_a_crashing_service_file(host)
+    check_a_crashed_unit_is_deregistered(host)
+    check_everything_returns_after_a_reboot(host)
+    check_running_units_find_a_host_that_is_started_later(host)
+    check_adoption_replaces_the_identities(host)
