@@ -38,7 +38,8 @@ class Stamps:
         self._blobs = {path: description for description, path in entries}
         packages = sorted(f"{each.name} {each.version}" for each in importlib.metadata.distributions())
         product = {path: blob for path, blob in self._blobs.items() if not SUPPORT.fullmatch(path)}
-        self._common = repr((product, sys.version, packages, [os.environ.get(name) for name in VARIABLES]))
+        values = [os.environ.get(name) or None for name in VARIABLES]  # `make SEED=` exports an empty one.
+        self._common = repr((product, sys.version, packages, values))
         self._references = functools.cache(self._find_references)
         self._digest = functools.cache(self._compute_digest)
 

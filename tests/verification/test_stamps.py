@@ -82,3 +82,13 @@ def test_only_what_has_failed_or_changed_is_repeated(tmp_path):
         assert project.release() == expected, name
     project.edit("kvstore/product.py")
     assert project.release() == EVERYTHING, "an uncommitted change has no stamp"
+
+
+@pytest.mark.slow
+def test_an_empty_variable_counts_as_unset(tmp_path, monkeypatch):
+    project = Project(tmp_path)
+    monkeypatch.delenv("SEED", raising=False)
+    assert project.release() == EVERYTHING
+    for seed, expected in {"": set(), "2": EVERYTHING}.items():
+        monkeypatch.setenv("SEED", seed)
+        assert project.release() == expected
