@@ -208,7 +208,7 @@ test-unprivileged: $(STAMP) ## run the unit tests as an ordinary user, even if r
 
 # A release must not depend on the nightly workflow, which is the only other place where all of these tests run.
 test-deep: export REQUIRE_ALL := 1
-test-deep: $(STAMP) $(CONDA) site ## run the tests marked `deep`, except those of container engines; needs root (50 minutes); TESTS=… selects some
+test-deep: $(STAMP) $(CONDA) site ## run the tests marked `deep`, except those of container engines; needs root (90 minutes); TESTS=… selects some
 	$(PYTEST) -p tests.system.stamps -m deep $(WAITING_TESTS) --timeout 1800 $(or $(TESTS),tests)
 
 # Measuring slows programs down and adds imports, which fails some tests. Those failures do not stop the report.
