@@ -1,4 +1,4 @@
-"""Presents the candidates of each route (candidates.py) to an external proxy as a service.
+"""Presents the candidates of each route (shared/candidates.py) to an external proxy as a service.
 
     Directory ─► RoutePools ─► Directory in which routes lead to pools ─► HAProxy, Traefik, templates, xDS, DNS
 
@@ -14,8 +14,8 @@ import math
 import time
 from collections.abc import Sequence, Set
 
-from kvstore.services.routing.candidates import candidates
 from kvstore.services.routing.directory import Directory, DirectoryUpdate
+from kvstore.shared.candidates import candidates
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import InvalidRoute, Route, RouteTable, parse_route
 

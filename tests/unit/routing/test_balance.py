@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from kvstore.services.routing.builtin.balance import Algorithm, Candidate, LoadBalancer
 from kvstore.services.routing.builtin.ejection import EjectionPolicy, OutlierDetector
-from kvstore.services.routing.candidates import in_zone
+from kvstore.shared.candidates import in_zone
 from kvstore.shared.instance import Instance, State
 
 

@@ -7,13 +7,13 @@ import dns.message
 import pytest
 
 from kvstore.services.routing import route_pools
-from kvstore.services.routing.candidates import route_candidates
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.dns_directory import DirectoryZone
 from kvstore.services.routing.host_names import identifier
 from kvstore.services.routing.route_pools import RoutePools, pool_name
 from kvstore.services.routing.template import TemplateUpdater
 from kvstore.services.routing.template_rendering import variables
+from kvstore.shared.candidates import route_candidates
 from kvstore.shared.instance import Instance, State
 from kvstore.shared.routes import parse_route
 from kvstore.shared.shares import TrafficSplit

@@ -27,7 +27,7 @@ from kvstore.client.recipes.own_keys import wait_event
 from kvstore.services.certificates.status import Status
 from kvstore.services.readiness.route_claims import YIELD_S
 from kvstore.services.readiness.stored import load
-from kvstore.services.routing.candidates import route_candidates
+from kvstore.shared.candidates import route_candidates
 from kvstore.shared.instance import ROOT, prefix
 from kvstore.shared.routes import NAME, ROUTES_ROOT, Route, RouteTable, claim_key, parse_route, read_table
 

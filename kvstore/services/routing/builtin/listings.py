@@ -1,4 +1,4 @@
-"""Caches the candidates (candidates.py) of a service's routes, and keeps the state of each route. Pure."""
+"""Caches the candidates (shared/candidates.py) of a service's routes, and keeps the state of each route. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvstore.services.routing.builtin.balance import LoadBalancer, Rotation, dif
 from kvstore.services.routing.builtin.holding.listed import EVERY_ROUTE, ListedRoutes, Phase, RouteState
 from kvstore.services.routing.builtin.route_options import RouteOptions
 from kvstore.services.routing.builtin.upstreams import Upstream
-from kvstore.services.routing.candidates import Candidates, candidates, covering_routes
+from kvstore.shared.candidates import Candidates, candidates, covering_routes
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import Route
 from kvstore.shared.shares import TrafficSplit

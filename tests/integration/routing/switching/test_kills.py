@@ -13,7 +13,7 @@ from kvstore.services.deployment import writes as writes_module
 from kvstore.services.deployment.observation import Request, SwitchFailed
 from kvstore.services.deployment.observer import Surroundings
 from kvstore.services.deployment.switch import Switch
-from kvstore.services.routing.candidates import candidates
+from kvstore.shared.candidates import candidates
 from kvstore.shared.instance import ROOT, Instance, State, encode
 from kvstore.shared.instance_table import InstanceTable, Item
 from kvstore.shared.shares import TrafficSplit, encode_share, share_key
