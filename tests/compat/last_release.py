@@ -5,7 +5,7 @@ import tomllib
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-LAST_RELEASE, LAST_VERSION = "c95bbdfa", "0.8.0"
+LAST_RELEASE, LAST_VERSION = "41cb928f", "0.9.0"
 INTENDED = tomllib.loads((Path(__file__).parent / "previous/intended.toml").read_text())
 
 

@@ -20,8 +20,8 @@ from tests.compat.stored.up_hosts import UpHost, join, write_until
 from tools.launcher.hosts import OWN_NAMESPACES, make_bridge, require_namespaces
 from tools.launcher.waiting import wait_for
 
-RELEASES = ("040c5237", "02b32844", "60ddc0de", "a7f2c0cd", "70925d2f", "c95bbdfa")
-"""The commits of 0.3.0 to 0.8.0."""
+RELEASES = ("040c5237", "02b32844", "60ddc0de", "a7f2c0cd", "70925d2f", "c95bbdfa", "41cb928f")
+"""The commits of 0.3.0 to 0.9.0."""
 
 
 def run_isolated(check, directory, release):

@@ -1,7 +1,7 @@
 """Runs rows of the availability table on a compiled wheel, and exits with status 1 unless all are as expected.
 
     python -m tests.system.availability --wheel dist/kvctl-*.whl restart-one 'cut-*'
-    python -m tests.system.availability --release c95bbdfa
+    python -m tests.system.availability --release 41cb928f
 
 With STAND_IN=1, a fake engine replaces Docker in the rows that only use `docker restart`.
 """

@@ -6,7 +6,6 @@ import signal
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tests.compat.last_release import LAST_VERSION
 from tests.system.availability.clients import NoConnection
 from tests.system.availability.daily_work import follow_guide
 from tests.system.availability.fleet import MEMBER_PORTS, PROXIES, Fleet
@@ -51,10 +50,7 @@ def row(group, site):
 
     def with_expectations(limits=None, known_faults=None):
         def register(event):
-            name, title = (
-                event.__name__.replace("_", "-"),
-                event.__doc__.removesuffix(".").format(release=LAST_VERSION),
-            )
+            name, title = event.__name__.replace("_", "-"), event.__doc__.removesuffix(".")
             ROWS[name] = Row(group, title, site, event, limits or {}, known_faults or {})
 
         return register
@@ -251,7 +247,7 @@ async def restart_up_under_systemd(site):
 
 @https(ReleasedHosts)
 async def rolling_upgrade(site):
-    """A rolling upgrade of three hosts from {release}, under systemd."""
+    """A rolling upgrade of three hosts from the previous release, under systemd."""
     await site.start(3)
     for host in site.hosts:
         await host.upgrade()
