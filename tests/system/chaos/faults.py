@@ -257,14 +257,23 @@ async def clock_jump(context):
 
 
 def remove_memory_limit(machine):
+    """Lifts the limit, and restarts the member if the limit has ended it. A killed member may not have exited yet, and
+    a member whose storage process was killed exits later still."""
     machine.limit_memory(None)
-    _restart_if_exited(machine)
+    if machine.has_new_oom_kills():
+        _restart(machine)
+    else:
+        _restart_if_exited(machine)
 
 
 def _restart_if_exited(machine):
     if machine.exit_status is not None:
-        machine.end(signal.SIGKILL, may_have_ended=True)
-        machine.start()
+        _restart(machine)
+
+
+def _restart(machine):
+    machine.end(signal.SIGKILL, may_have_ended=True)
+    machine.start()
 
 
 # The operator

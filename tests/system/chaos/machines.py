@@ -92,6 +92,7 @@ class Machine:
     """The exit status of each exit that the harness did not cause."""
     _blocked: Counter[str] = field(default_factory=Counter)
     _host: Host | None = None
+    _oom_kills: int = 0
     groups: dict[str, Path] = field(default_factory=dict)
     """The member's control groups by controller. It is empty unless the kernel has cgroup v1."""
 
@@ -205,6 +206,13 @@ class Machine:
             # The kernel refuses a limit below what it cannot reclaim. That also includes kernel memory, and whatever a
             # starting member has allocated since its usage was read.
             limit += spare_bytes
+
+    def has_new_oom_kills(self):
+        """Returns whether the kernel has killed one of the member's processes for lack of memory since the last call.
+        The control group counts a kill before the process has exited."""
+        lines = (self.groups["memory"] / "memory.oom_control").read_text().splitlines()
+        previous, self._oom_kills = self._oom_kills, int(dict(map(str.split, lines))["oom_kill"])
+        return self._oom_kills > previous
 
     @property
     def clock(self):
