@@ -58,7 +58,6 @@ class Applicant:
             application=application,
             id_key=_public_der(self.id_key),
             signature=key.sign(application, _SIGNATURE),
-            knows_removal_status=True,
         )
 
 

@@ -267,7 +267,7 @@ class TokenGrant(_message.Message):
     def __init__(self, user: _Optional[str] = ..., revision: _Optional[int] = ..., letters: _Optional[str] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("protocol", "cluster_id", "from_id", "to_id", "data_id", "channel", "incarnation", "level", "minor", "ticket")
+    __slots__ = ("protocol", "cluster_id", "from_id", "to_id", "data_id", "channel", "incarnation", "level", "ticket")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     FROM_ID_FIELD_NUMBER: _ClassVar[int]
@@ -276,7 +276,6 @@ class PeerHello(_message.Message):
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
-    MINOR_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     cluster_id: int
@@ -286,9 +285,8 @@ class PeerHello(_message.Message):
     channel: str
     incarnation: int
     level: int
-    minor: int
     ticket: int
-    def __init__(self, protocol: _Optional[int] = ..., cluster_id: _Optional[int] = ..., from_id: _Optional[int] = ..., to_id: _Optional[int] = ..., data_id: _Optional[int] = ..., channel: _Optional[str] = ..., incarnation: _Optional[int] = ..., level: _Optional[int] = ..., minor: _Optional[int] = ..., ticket: _Optional[int] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., cluster_id: _Optional[int] = ..., from_id: _Optional[int] = ..., to_id: _Optional[int] = ..., data_id: _Optional[int] = ..., channel: _Optional[str] = ..., incarnation: _Optional[int] = ..., level: _Optional[int] = ..., ticket: _Optional[int] = ...) -> None: ...
 
 class PeerWelcome(_message.Message):
     __slots__ = ("refusal", "code", "cluster_id", "members", "hello")

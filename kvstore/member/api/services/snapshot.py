@@ -21,7 +21,7 @@ from kvstore.member.snapshot.spool import BLOCK_BYTES
 from kvstore.member.state.encoding.protobuf import varint
 from kvstore.pb.etcdserverpb_pb2 import HashRequest, HashResponse, SnapshotRequest, SnapshotResponse
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod, UnaryCall
-from kvstore.transport.pacing import wait_for_turn
+from kvstore.shared.scheduler import Job, Scheduler
 from kvstore.version import CLUSTER_VERSION
 
 CHUNK_BYTES = 32 << 10
@@ -164,10 +164,21 @@ class SnapshotStream(ServerStream[SnapshotRequest]):
     async def _wait_until_drained(self) -> None:
         """Lets other work run, and waits until the client has read what was sent. Raises TimeoutError."""
         self._drained.clear()
-        await wait_for_turn(self._service.scheduler)  # also lets the connection write
+        await _wait_for_turn(self._service.scheduler)  # also lets the connection write
         if self._call.buffered_bytes:
             async with asyncio.timeout(STALL_S):
                 await self._drained.wait()
+
+
+async def _wait_for_turn(scheduler: Scheduler) -> None:
+    """Returns in a later event-loop iteration, when the scheduler has reached the caller's place in its queue."""
+    reached = asyncio.Event()
+    scheduler.start(_empty_job(), on_end=reached.set, defer=True)
+    await reached.wait()
+
+
+def _empty_job() -> Job[None]:
+    yield from ()
 
 
 async def _read_block(snapshot: Snapshot, remaining: int) -> list[bytearray]:

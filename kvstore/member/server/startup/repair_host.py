@@ -140,7 +140,6 @@ class RepairHost:
         metadata = self._metadata
         return PeerHello(
             protocol=protocol.PROTOCOL,
-            minor=protocol.MINOR,
             cluster_id=metadata.cluster_id,
             from_id=metadata.member_id,
             to_id=member.ID,
