@@ -1,4 +1,4 @@
-"""Parses the durations of all commands and flags: Go's notation, which etcd uses, extended with days. Pure."""
+"""Parses and formats durations in Go's notation, which etcd uses, extended with days. Pure."""
 
 from __future__ import annotations
 
@@ -47,3 +47,14 @@ def parse_duration_ns(text: str) -> int:
     for whole, fraction, unit in _PART.findall(unsigned):
         total += int(whole + fraction) * _UNITS_NS[unit] // 10 ** len(fraction)
     return total
+
+
+def age(seconds: float) -> str:
+    """Formats a duration in its two largest units, for example 1d9h."""
+    remaining = max(0, int(seconds))
+    parts = []
+    for unit, size in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
+        count, remaining = divmod(remaining, size)
+        if count:
+            parts.append(f"{count}{unit}")
+    return "".join(parts[:2]) or "0s"

@@ -7,6 +7,8 @@
      "warnings": ["…"],
      "flags": {…}}
 
+"details" is a record of shared/part_details.py.
+
 "findings" are the problems that remain although every part works. They do not make the host unhealthy,
 because a restart would not solve them. "flags" is for the agent and `kvctl host`, and can contain credentials, so only
 the directory's owner may connect.

@@ -6,8 +6,9 @@ for that, so that no service can turn off HTTPS for another one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 
+from kvstore.services.certificates.records import is_certifiable
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import Route, RouteTable
 
@@ -15,6 +16,16 @@ from kvstore.shared.routes import Route, RouteTable
 def is_plain_host(host: str, routes: RouteTable, services: Mapping[str, Sequence[Instance]]) -> bool:
     """Returns whether a host is served over plain HTTP, given the current instances of each service."""
     return _all_owners(host, routes, lambda service: _is_plain_service(services.get(service, ())))
+
+
+def https_hosts(routes: RouteTable, instances: Iterable[Instance]) -> list[str]:
+    """Returns the routed hosts that need a certificate."""
+    services: dict[str, list[Instance]] = {}
+    for instance in instances:
+        services.setdefault(instance.service, []).append(instance)
+    return [
+        host for host in routes.hosts if is_certifiable(host) and not is_plain_host(host, routes, services)
+    ]
 
 
 class PlainHosts:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 from collections.abc import Callable
 
+from kvstore.shared.part_details import Details
 from kvstore.shared.system import sd_notify, ticks
 
 DETAILS_BYTES_MAX = 100_000
@@ -17,10 +17,10 @@ class Heartbeat:
     """Sends the whole state with every watchdog message, so that the next message makes up for a lost one.
 
     `problem` returns why the command cannot do its work now and what the operator should do, or "". `details` returns
-    JSON data for `kvctl status`.
+    the data for `kvctl status`.
     """
 
-    def __init__(self, problem: Callable[[], str], details: Callable[[], object] = dict) -> None:
+    def __init__(self, problem: Callable[[], str], details: Callable[[], Details] = Details) -> None:
         self._problem, self._details = problem, details
         self._is_ready = False
 
@@ -34,7 +34,7 @@ class Heartbeat:
         with contextlib.suppress(OSError):
             sd_notify.send("\n".join(lines).encode(errors="replace"))
             # The details are a separate message, because systemd discards a long one.
-            if sd_notify.watchdog_s() and len(details := json.dumps(self._details())) <= DETAILS_BYTES_MAX:
+            if sd_notify.watchdog_s() and len(details := self._details().encode()) <= DETAILS_BYTES_MAX:
                 sd_notify.send(f"X_DETAILS={details}".encode())
 
     async def run(self) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.shared.certs_layout import CA_CERT
+from kvstore.shared.part_details import MemberDetails
 from kvstore.shared.system import units
 from kvstore.transport.tls.der import first_to_expire
 from kvstore.up.kinds import ANNOUNCER_USER, Host, Managed
@@ -20,7 +21,7 @@ EXPIRY_WARNING_S = 30 * 86_400
 
 def backup_problem(member: dict[str, Any]) -> str:
     """Returns the problems of the archive and the snapshots. `member` is the supervisor's report on that part."""
-    problems = [member.get("details", {}).get("archive_problem", "")]
+    problems = [MemberDetails.from_json(member.get("details", {})).archive_problem]
     if (
         unit_directory()
         and os.path.exists(units.SNAPSHOT_FAILED)

@@ -17,6 +17,7 @@ from typing import Any
 
 from kvstore.client import Client
 from kvstore.hosts.records import Refused, Unavailable
+from kvstore.shared.part_details import MemberDetails
 from kvstore.shared.system import sd_notify
 from kvstore.up import layout
 from kvstore.up.agent import findings
@@ -180,7 +181,7 @@ class _Rounds:
     def _inspect(self) -> None:
         member = part_of(self._supervisor, MEMBER)
         self._health.find("backup", findings.backup_problem(member))
-        self._health.find("links", member.get("details", {}).get("link_problem", ""))
+        self._health.find("links", MemberDetails.from_json(member.get("details", {})).link_problem)
         self._health.find("CA", findings.ca_problem(self._host))
         self._inspected_at = time.monotonic()
 

@@ -6,7 +6,6 @@ import time
 
 import pytest
 
-from kvstore.cli.commands.services.certificates import is_in_use
 from kvstore.client.sync import Client
 from kvstore.services.certificates.records import (
     ROOT,
@@ -18,7 +17,7 @@ from kvstore.services.certificates.records import (
     encode,
     is_certifiable,
 )
-from kvstore.services.certificates.status import status_of
+from kvstore.services.certificates.status import is_in_use, status_of
 from kvstore.shared import instance
 from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from tests.integration.console.browser import chromium

@@ -5,9 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.cli.commands.status.report import Facts, build
 from kvstore.member.replication.lag import TARGETS_MAX, LagMonitor
 from kvstore.pb.etcdserverpb_pb2 import KvstoreMemberBehind
+from kvstore.up.report.build import build
+from kvstore.up.report.facts import Facts
 from raft import ConfState
 from raft.progress import ProgressState
 from tests.support.depth import scaled

@@ -12,7 +12,6 @@ import click
 
 from kvstore.cli.commands.services import certificates
 from kvstore.cli.commands.services.options import output_format
-from kvstore.cli.commands.services.table import age
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import Command, Parsed, Settings, duration, switch
 from kvstore.cli.run import with_client
@@ -20,6 +19,7 @@ from kvstore.client import Client, Compare, Op
 from kvstore.client.errors import PermissionDenied
 from kvstore.client.results import RangeResult
 from kvstore.services.certificates import schedule
+from kvstore.services.certificates.plain_hosts import https_hosts
 from kvstore.services.certificates.records import (
     ROOT,
     Order,
@@ -29,9 +29,17 @@ from kvstore.services.certificates.records import (
     encode,
     supplied_key,
 )
-from kvstore.services.certificates.status import Status, account_of, is_supplied, site_of, status_of
+from kvstore.services.certificates.status import (
+    Status,
+    account_of,
+    error_lines,
+    is_supplied,
+    site_of,
+    status_of,
+)
 from kvstore.services.readiness.stored import load, load_routes
 from kvstore.shared import instance
+from kvstore.shared.durations import age
 from kvstore.shared.routes import Route, parse_route
 
 POLL_S = 0.25
@@ -117,7 +125,7 @@ async def _route_obstacle(client: Client, host: str) -> str:
     instances, _ = await load(client, instance.ROOT.encode())
     if host.startswith("*.") or host not in routes.hosts:
         return f"{host} is routed by a wildcard, which needs your own certificate: see --tls-cert"
-    if host not in certificates.https_hosts(routes, [each for _, each in instances]):
+    if host not in https_hosts(routes, [each for _, each in instances]):
         return f"{host} is served over plain HTTP, and gets no certificate"
     return ""
 
@@ -191,7 +199,7 @@ class _Request:
     def progress(self, records: Records, now_ms: int) -> str:
         """Returns what the request is waiting for. Raises CommandFailed if waiting any longer is pointless."""
         host, order, account = self.site.name, records.order(self.site).record, account_of(records, self.site)
-        reason = "".join(certificates.error_lines({host: status_of(records, host, now_ms)}, now_ms))
+        reason = "".join(error_lines({host: status_of(records, host, now_ms)}, now_ms))
         start_ms = max(schedule.plausible(record.retry_ms, now_ms) for record in (order, account))
         if self.order is not None:
             # An old error stays in its record during the attempt, but only a new failure sets a later time.

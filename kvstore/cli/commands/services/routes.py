@@ -24,7 +24,8 @@ from kvstore.cli.run import with_client
 from kvstore.client import Compare, Op
 from kvstore.client.errors import PermissionDenied
 from kvstore.client.recipes.own_keys import wait_event
-from kvstore.services.certificates.status import Status
+from kvstore.services.certificates.plain_hosts import https_hosts
+from kvstore.services.certificates.status import Status, error_lines
 from kvstore.services.readiness.route_claims import YIELD_S
 from kvstore.services.readiness.stored import load
 from kvstore.shared.candidates import route_candidates
@@ -63,9 +64,7 @@ def routes(settings: Settings) -> None:
             for instance in instances:
                 if instance.is_ready:
                     ready[instance.service].append(instance)
-        statuses = await certificates.read_statuses(
-            client, certificates.https_hosts(table, instances), now_ms
-        )
+        statuses = await certificates.read_statuses(client, https_hosts(table, instances), now_ms)
         route_records = [
             {
                 "route": str(route),
@@ -103,7 +102,7 @@ def routes(settings: Settings) -> None:
     print_table(table, "no route is claimed")
     for line in (
         *certificates.waiting_lines(statuses or {}),
-        *certificates.error_lines(statuses or {}, now_ms),
+        *error_lines(statuses or {}, now_ms),
     ):
         click.echo(line)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import threading
@@ -10,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 from kvstore import log
+from kvstore.shared.part_details import Details
 from kvstore.shared.system import sd_notify
 
 READY, STOPPING = b"READY=1", b"STOPPING=1"
@@ -29,15 +29,15 @@ class Watchdog:
         self._next_report_at = -math.inf if math.isfinite(self._interval_s) else math.inf
 
     def tick(
-        self, now: float, problem: Callable[[], str] = str, details: Callable[[], object] | None = None
+        self, now: float, problem: Callable[[], str] = str, details: Callable[[], Details] | None = None
     ) -> None:
         """Sends a report if one is due. `now` is in monotonic seconds, `problem` returns the status text, and
-        `details` returns a JSON value for `kvctl up`."""
+        `details` returns the data for `kvctl up`."""
         if now >= self._next_report_at:
             self._next_report_at = now + self._interval_s
             report = f"WATCHDOG=1\nSTATUS={problem()}"
             if details is not None:
-                report += f"\nX_DETAILS={json.dumps(details())}"
+                report += f"\nX_DETAILS={details().encode()}"
             notify(report.encode(), self._environment, wait=False)
 
     @contextmanager

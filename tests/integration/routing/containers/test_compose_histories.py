@@ -16,10 +16,13 @@ import socket
 import aiohttp
 import pytest
 
-from kvstore.cli.commands.status import report, sources
+from kvstore.cli.commands.status import sources
 from kvstore.client import Client
 from kvstore.client.threads.cancellation import stop
 from kvstore.shared.system.address_guard import RUN_VARIABLE
+from kvstore.up.report.build import build
+from kvstore.up.report.entries import SERVED
+from kvstore.up.report.facts import Facts, Part
 from tests.support.depth import scaled
 from tests.support.fixtures.docker_engine import ChangingEngine, PodmanEngine
 from tests.support.routing.compose import PROBLEMS, ROUTES, Project
@@ -105,11 +108,9 @@ class Deployment(Project):
 
     async def _status(self):
         details = json.loads(self.reported.get("X_DETAILS", "{}"))
-        facts = report.Facts(
-            [{"name": "announcer", "state": "ready", "problem": "", "restarts": 0, "details": details}]
-        )
+        facts = Facts([Part("announcer", details=details)])
         await sources._read_store(self.client, facts)
-        return report.build(facts, now_ms=0)
+        return build(facts, now_ms=0)
 
     async def disagreement(self):
         """Returns a difference between the model and the status or the responses, or None."""
@@ -123,7 +124,7 @@ class Deployment(Project):
             return f"another verdict than {status}"
         for route in ROUTES:
             site, working = sites.get(route, {}), self.working(route)
-            if (site.get("state") == report.SERVED) != bool(working):
+            if (site.get("state") == SERVED) != bool(working):
                 return f"{working} for {route} in {status}"
             if working and set(site["summary"].split(", ")) != working:
                 return f"{working} for {route}, not {site}"

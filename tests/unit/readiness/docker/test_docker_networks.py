@@ -65,5 +65,5 @@ def test_the_advice_fits_the_network(attachment, isolated_versions, failure, adv
     containers = created_in_back({"back": attachment}, isolated_versions)
     plans = ContainerPlans(containers, lambda instance, check: Plan(instance, check=check))
     plans()
-    [entry] = plans.details(lambda key: ("the check failed", failure))["containers"]
-    assert entry["problem"].endswith(advice)
+    [entry] = plans.details(lambda key: ("the check failed", failure)).containers
+    assert entry.problem.endswith(advice)

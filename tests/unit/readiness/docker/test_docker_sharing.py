@@ -47,7 +47,7 @@ class Host:
 
     def report(self):
         self.plans()
-        return {entry["name"]: entry for entry in self.plans.details(lambda key: ("", None))["containers"]}
+        return {entry.name: entry for entry in self.plans.details(lambda key: ("", None)).containers}
 
     def settle_claims(self):
         self.plans()
@@ -116,7 +116,7 @@ def test_labels_without_a_service_are_reported(labels, is_problem, text, caplog)
     host = Host()
     host.run("a", labels)
     entry = host.report()["a"]
-    assert (host.services(), bool(entry["problem"])) == ({}, is_problem)
+    assert (host.services(), bool(entry.problem)) == ({}, is_problem)
     assert text in str(entry) and text in caplog.text
     host.send("die", "a", exitCode="1")
     assert host.report() == {}
@@ -126,7 +126,7 @@ def test_labels_without_a_service_are_reported(labels, is_problem, text, caplog)
 def test_an_outage_without_an_event_is_reported(state, text):
     host = Host()
     host.run("a", {"route": "a.example"}, state={state: True, "ExitCode": 3})
-    assert text in host.report()["a"]["problem"]
+    assert text in host.report()["a"].problem
 
 
 @pytest.mark.parametrize("route", ["a.example", "b.example"])
@@ -136,9 +136,9 @@ def test_a_port_belongs_to_the_longest_running_container(holder, route):
     host.run("b", {"route": "b.example"}, **holder)
     host.run("a", {"route": route}, mode="host", created="2001")
     assert list(host.services()) == ["b"]
-    assert "container b already uses port 80" in host.report()["a"]["problem"]
+    assert "container b already uses port 80" in host.report()["a"].problem
     host.send("die", "a", exitCode="1")
-    assert "container b already uses port 80" in host.report()["a"]["problem"]
+    assert "container b already uses port 80" in host.report()["a"].problem
 
 
 def test_a_stopping_container_keeps_its_port_until_it_exits():

@@ -76,4 +76,4 @@ def test_the_status_names_the_label_if_the_listener_is_invisible(is_rootless, la
     containers = containers_of(document(ports=published("127.0.0.1"), labels=labels), is_rootless=is_rootless)
     plans = ContainerPlans(containers, lambda instance, check: Plan(instance, check=check))
     assert len(plans()) == 1
-    assert ("set the label kvstore.check" in json.dumps(plans.details(lambda key: ("", None)))) == warns
+    assert ("set the label kvstore.check" in plans.details(lambda key: ("", None)).encode()) == warns

@@ -8,6 +8,7 @@ import json
 
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.shared.instance import Instance
+from kvstore.shared.part_details import RecentResponses
 from kvstore.shared.system import address_guard
 from kvstore.shared.system.heartbeat import DETAILS_BYTES_MAX
 
@@ -17,7 +18,7 @@ SERVICES_MAX, INSTANCES_MAX, CAUSE_LENGTH_MAX = 100, 80, 120
 """These limits keep the failures within the half of DETAILS_BYTES_MAX that the sites leave."""
 
 
-def recent_responses(proxy: BuiltinProxy, now: float) -> dict[str, tuple[int, int, str]]:
+def recent_responses(proxy: BuiltinProxy, now: float) -> dict[str, RecentResponses]:
     """Returns the numbers of recent requests and failures, and the latest cause, of the services that had requests.
     If there are too many to report, those with the most failures come first."""
     counts = [
@@ -25,7 +26,9 @@ def recent_responses(proxy: BuiltinProxy, now: float) -> dict[str, tuple[int, in
     ]
     worst = heapq.nlargest(SERVICES_MAX, (row for row in counts if row[1]), key=lambda row: (row[2], row[1]))
     return {
-        name: (count, failed, proxy.services[name].responses.cause[:CAUSE_LENGTH_MAX] if failed else "")
+        name: RecentResponses(
+            count, failed, proxy.services[name].responses.cause[:CAUSE_LENGTH_MAX] if failed else ""
+        )
         for name, count, failed in worst
     }
 
