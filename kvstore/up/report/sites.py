@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 import shlex
 
-from kvstore.services.routing.shift_warnings import split_deviation
 from kvstore.shared.candidates import route_candidates
 from kvstore.shared.instance import LOOPBACK, Instance
 from kvstore.shared.routes import Route, RouteTable
+from kvstore.shared.shifts import split_deviation
 from kvstore.up.decisions import PROXY
 from kvstore.up.report.entries import NOT_SERVED, REMOVED, SERVED, UNKNOWN, Entry, Problem
 from kvstore.up.report.facts import Facts

@@ -8,11 +8,15 @@ Removing the split asks for all versions, and warns about the excluded ones.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from kvstore.shared.instance import Instance, State
 from kvstore.shared.shares import TrafficSplit, has_share, parts
+
+if TYPE_CHECKING:
+    from kvstore.pb.readiness_pb2 import Router
 
 
 def shift_refusal(instances: Sequence[Instance], before: TrafficSplit | None, after: TrafficSplit) -> str:
@@ -44,6 +48,27 @@ def shift_refusal(instances: Sequence[Instance], before: TrafficSplit | None, af
             f"no instance with the tag {after.tag} can receive requests (tags of undrained instances: "
             f"{_tags(instances)}); start that version first, or return to a drained one with kvctl services switch"
         )
+    return ""
+
+
+def needs_weights(before: TrafficSplit | None, after: TrafficSplit) -> bool:
+    """Returns whether a change of the split must also pass router_refusal()."""
+    return after != before and 0 < after.percent < 100
+
+
+def router_refusal(routers: Iterable[Router], *, is_routed: bool) -> str:
+    """Returns why one of a service's routers cannot apply a partial split, or "". `is_routed` tells whether the service
+    owns a route."""
+    for router in routers:
+        if (
+            router.ignores_weights
+            and not router.is_cut_off
+            and (is_routed or not router.follows_all_services)
+        ):
+            return (
+                f"the template of the router at {router.name} does not use `weight`, so it would ignore the "
+                "percentage; use 0% or 100%, or add the weights to that template and restart the router"
+            )
     return ""
 
 
