@@ -9,15 +9,25 @@ a traffic split gives it 0% (has_share()). The *candidates* of a route are usabl
 
 The traffic split and the preferred zone then apply among the candidates. An operator's route counts as listed by every
 instance of its owner.
+
+The candidates that get new requests are *live*. A route has the access rules of the first of these that has any:
+
+1. its live instances;
+2. its other ready instances, such as standbys, unless a live instance has allow=all;
+3. the store's record (route_rules.py), or that of the covering route whose instances stand in.
+
+An instance without rules thus never opens a private route. Only the announcer of an instance with allow=all, or an
+operator, deletes the record.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from kvstore.shared.instance import Instance
+from kvstore.shared.route_rules import RouteRules, combined_rules
 from kvstore.shared.routes import Claim, InvalidRoute, Route, RouteTable, parse_route
 from kvstore.shared.shares import TrafficSplit, has_share, weighted
 
@@ -31,11 +41,32 @@ class Candidates(NamedTuple):
     """The instances whose weight is 0 only because of the split. A proxy may try them if all candidates fail."""
     is_covered: bool
     """Whether the candidates list only a covering route."""
+    stored_rules: RouteRules | None = None
+    """The rules that apply if no ready instance has any."""
 
     @property
     def receivers(self) -> list[Instance]:
         """The instances that receive new requests."""
         return [instance for instance in self.instances if instance.is_usable]
+
+    @property
+    def fractions(self) -> dict[str, float]:
+        """The fraction of the route's requests that each receiver gets, by ID."""
+        receivers = self.receivers
+        total = sum(instance.weight for instance in receivers)
+        return {instance.id: instance.weight / total for instance in receivers}
+
+    @property
+    def rules(self) -> RouteRules | None:
+        """The rules that every request of the route must satisfy, or None if the route is public."""
+        live = self.receivers
+        if rules := combined_rules(live):
+            return rules
+        if any(instance.allows_all for instance in live):
+            return self.stored_rules
+        ready = [instance for instance in self.instances if instance.is_ready]
+        # Without a ready instance, only visitors who may be served later are held.
+        return combined_rules(ready) or self.stored_rules or combined_rules(() if ready else self.instances)
 
 
 def route_candidates(
@@ -46,14 +77,27 @@ def route_candidates(
     zone: str = "",
 ) -> Candidates:
     """Returns the candidates of a route in a table, given the instances and the split of its owner."""
-    return candidates(route if table.is_announced(route) else None, instances, split, zone)
+    chosen = candidates(route if table.is_announced(route) else None, instances, split, zone)
+    return with_stored_rules(chosen, route, table.stored_rules.get(table.owner(route), {}))
+
+
+def with_stored_rules(chosen: Candidates, route: Route, stored: Mapping[str, RouteRules]) -> Candidates:
+    """Returns the candidates of a route together with its rules from `stored`, which has those of its owner."""
+    if not stored:
+        return chosen
+    covering = covering_routes(route)
+    rank = max(
+        (_listing_rank(one, covering) or 0 for one in chosen.instances if chosen.is_covered), default=0
+    )
+    return chosen._replace(stored_rules=next(filter(None, map(stored.get, covering[: rank + 1])), None))
 
 
 def candidates(
     route: Route | None, instances: Sequence[Instance], split: TrafficSplit | None, zone: str = ""
 ) -> Candidates:
     """Returns the candidates of an announced route, or of the whole service if `route` is None. `instances` belong to
-    one service and have their announced weights. Drained instances must have the state DRAINING."""
+    one service and have their announced weights. Drained instances must have the state DRAINING. The result lacks the
+    stored rules, which route_candidates() adds."""
     best_rank = 0
     if route is not None and not _is_listed_by_all(route, instances):
         covering = covering_routes(route)

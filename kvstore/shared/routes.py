@@ -14,6 +14,7 @@ A claim with a lease is an announcer's. Its route is *announced*, and leads only
 (instance.py). A claim without a lease is an operator's, and its route leads to all instances of the service.
 
 A container's announcer adds the field "origin" (services/readiness/docker/lineage.py). Routers ignore the value.
+The key of a private route's access rules is that of the claim, followed by `.rules` (route_rules.py).
 
 Any client may have written a key, so readers validate it with the same rules as announcers. A valid route contains only
 letters, digits and `*._~-/`, and therefore cannot break out of a quoted string in a proxy's configuration.
@@ -21,15 +22,19 @@ letters, digits and `*._~-/`, and therefore cannot break out of a quoted string 
 
 from __future__ import annotations
 
+import copy
 import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
+
+from kvstore.shared.route_rules import RouteRules, decode_rules
 
 ROUTES_ROOT = "/kvstore/routes/"
 CLAIM_VALUE = b'{"version":1}'
+_RULES_SUFFIX = b".rules"  # The key of a claim ends with a slash.
 MAX_ROUTES = 32  # per instance
 MAX_HOST_LENGTH = 253
 MAX_PATH_LENGTH = 255
@@ -179,6 +184,21 @@ def parse_claim(key: bytes, create_revision: int, lease: int = 0) -> Claim:
     return Claim(service, route, create_revision, lease != 0)
 
 
+def rules_key(service: str, route: Route) -> bytes:
+    return claim_key(service, route) + _RULES_SUFFIX
+
+
+def parse_rules_key(key: bytes) -> tuple[str, Route] | None:
+    """Returns the service and the route whose access rules are stored in this key, or None for any other key."""
+    if not key.endswith(_RULES_SUFFIX):
+        return None
+    try:
+        claim = parse_claim(key.removesuffix(_RULES_SUFFIX), 0)
+    except ValueError:
+        return None
+    return claim.service, claim.route
+
+
 _WIDTH = 64
 _EMPTY: list[list[dict[Any, Any]]] = [[{}] * _WIDTH] * _WIDTH
 
@@ -260,6 +280,9 @@ class RouteTable:
         self._by_host: _PersistentMap[str, list[tuple[Route, str]]] = _PersistentMap()
         self._route_counts: _PersistentMap[str, int] = _PersistentMap()  # by owner
         self._announced: _PersistentMap[Route, bool] = _PersistentMap()
+        self.stored_rules: Mapping[str, Mapping[str, RouteRules]] = {}
+        """The rules that the store keeps, by service and by the route's text. The service need not claim the route.
+        Derived tables share this mapping and its values until they change."""
         if claimants:
             self._derive_from(self, {route: services[0] for route, services in claimants.items()}, announced)
 
@@ -268,7 +291,27 @@ class RouteTable:
         routes that are announced. The table has no `conflicts`."""
         table = RouteTable()
         table._derive_from(self, owners, announced)
+        table.stored_rules = self.stored_rules
         return table
+
+    def with_rules(self, changes: Mapping[tuple[str, Route], RouteRules | None]) -> RouteTable:
+        """Returns a table in which these routes of these services have other stored rules. None removes them."""
+        changed = {service: dict(self.stored_rules.get(service, {})) for service, _ in changes}
+        for (service, route), rules in changes.items():
+            if rules is None:
+                changed[service].pop(str(route), None)
+            else:
+                changed[service][str(route)] = rules
+        table = copy.copy(self)
+        table.stored_rules = {name: kept for name, kept in {**self.stored_rules, **changed}.items() if kept}
+        return table
+
+    def services_with_other_rules(self, old: RouteTable) -> list[str]:
+        """Returns the services whose stored rules may differ from those in `old`."""
+        before, after = old.stored_rules, self.stored_rules
+        if before is after:
+            return []
+        return [name for name in {*before, *after} if before.get(name) is not after.get(name)]
 
     def _derive_from(self, base: RouteTable, owners: Mapping[Route, str], announced: Set[Route]) -> None:
         self._announced = base._announced.updated({route: route in announced or None for route in owners})
@@ -352,14 +395,29 @@ class RouteTable:
         return None
 
 
-def read_table(
-    keys: Iterable[tuple[bytes, int] | tuple[bytes, int, int]],
-) -> tuple[RouteTable, dict[bytes, str]]:
-    """Builds the table from the arguments of parse_claim(). Also returns the invalid keys, each with the reason."""
-    claims, invalid = [], {}
-    for stored in keys:
+class StoredKey(Protocol):
+    """The fields of a key-value pair that read_table() needs."""
+
+    @property
+    def key(self) -> bytes: ...
+    @property
+    def value(self) -> bytes: ...
+    @property
+    def create_revision(self) -> int: ...
+    @property
+    def lease(self) -> int: ...
+
+
+def read_table(kvs: Iterable[StoredKey]) -> tuple[RouteTable, dict[bytes, str]]:
+    """Builds the table from keys under ROUTES_ROOT. Also returns the invalid keys, each with the reason. Only the
+    stored rules need the values."""
+    claims, rules, invalid = [], {}, {}
+    for kv in kvs:
+        if subject := parse_rules_key(kv.key):
+            rules[subject] = decode_rules(kv.value)
+            continue
         try:
-            claims.append(parse_claim(*stored))
+            claims.append(parse_claim(kv.key, kv.create_revision, kv.lease))
         except ValueError as error:
-            invalid[stored[0]] = str(error)
-    return RouteTable(claims), invalid
+            invalid[kv.key] = str(error)
+    return RouteTable(claims).with_rules(rules), invalid

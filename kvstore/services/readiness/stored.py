@@ -21,8 +21,8 @@ async def load(client: Client, root: bytes) -> tuple[InstanceTable, int]:
 
 async def load_routes(client: Client) -> RouteTable:
     """Returns the routes of all services, ignoring invalid claims. Raises ClientError."""
-    result = await client.get(ROUTES_ROOT, prefix=True, keys_only=True)
-    return read_table((kv.key, kv.create_revision, kv.lease) for kv in result.kvs)[0]
+    result = await client.get(ROUTES_ROOT, prefix=True)
+    return read_table(result.kvs)[0]
 
 
 async def load_owners(client: Client, routes: Sequence[Route]) -> dict[Route, str]:
@@ -31,9 +31,7 @@ async def load_owners(client: Client, routes: Sequence[Route]) -> dict[Route, st
     The key of a claim begins with its service, so this reads the keys of all claims."""
     result = await client.get(ROUTES_ROOT, prefix=True, keys_only=True)
     endings = tuple(f"/{route}/".encode() for route in routes)
-    table, _ = read_table(
-        (kv.key, kv.create_revision, kv.lease) for kv in result.kvs if kv.key.endswith(endings)
-    )
+    table, _ = read_table(kv for kv in result.kvs if kv.key.endswith(endings))
     return {route: table.owner(route) for route in routes}
 
 
@@ -87,4 +85,4 @@ async def follow_with_routes(
 
 
 def _route_table(view: View) -> RouteTable:
-    return read_table((kv.key, kv.create_revision, kv.lease) for kv in map(view.entry, view) if kv)[0]
+    return read_table(filter(None, map(view.entry, view)))[0]

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.client.results import KeyValue
 from kvstore.shared.instance import Instance, InvalidInstance, decode, encode
 from kvstore.shared.routes import (
     Claim,
@@ -45,7 +46,9 @@ def test_an_international_host_name_is_accepted_in_punycode(name):
 
 def test_a_stored_claim_with_invalid_punycode_is_left_out_of_the_table():
     invalid_key = b"/kvstore/routes/books/xn--bcher-kv.example/"
-    table, invalid = read_table([(invalid_key, 1), (b"/kvstore/routes/news/news.example/", 2)])
+    table, invalid = read_table(
+        [KeyValue(invalid_key, b"", 1), KeyValue(b"/kvstore/routes/news/news.example/", b"", 2)]
+    )
     assert table.hosts == ["news.example"]
     assert "not valid Punycode" in invalid[invalid_key]
 
@@ -86,7 +89,7 @@ def test_an_invalid_route_is_rejected_with_the_reason(text, reason):
 @given(st.sampled_from(["a.example", "a.example/x", "*.a/x/y"]), st.integers(0, 12), st.text(max_size=3))
 def test_no_key_yields_a_route_with_an_unsafe_character(text, position, inserted):
     key = f"/kvstore/routes/web/{text[:position]}{inserted}{text[position:]}/".encode()
-    table, invalid = read_table([(key, 1)])
+    table, invalid = read_table([KeyValue(key, b"", 1)])
     assert len(table.owners) + len(invalid) == 1
     for route in table.owners:
         assert re.fullmatch(r"(\*\.)?[a-z0-9._-]+(/[A-Za-z0-9._~-]+)*", str(route))
