@@ -41,6 +41,10 @@ class TokenAhead(errors.InvalidAuthToken):
     """The token refers to a log index or auth revision that this member has not applied yet."""
 
 
+class PasswordChanged(errors.InvalidAuthToken):
+    """The user of an open stream has got a new password. A client that knows it can log in and resume."""
+
+
 @dataclass(eq=False, repr=False)
 class SimpleTokens:
     """Finds the users of the tokens in AuthStore.tokens, and lets unused tokens expire."""

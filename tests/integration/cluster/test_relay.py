@@ -220,7 +220,8 @@ async def test_an_old_token_reads_no_new_value_after_a_password_change(tmp_path)
             change = pb.AuthUserChangePasswordRequest(name="root", password="new")
             calls("Auth/UserChangePassword", change, metadata=(("token", token),))
             await writer.put("k", "secret")
-            assert (await watch.next(LIMIT_S)).events, "an open stream keeps its user, as on a member"
+            with pytest.raises(InvalidAuthToken):
+                await watch.next(LIMIT_S)
             with pytest.raises(InvalidAuthToken):
                 await client.get("k", serializable=True)
 

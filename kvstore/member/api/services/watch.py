@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError
 from kvstore import errors
 from kvstore.errors import status_of
 from kvstore.member.api.context import Context
+from kvstore.member.api.tokens import PasswordChanged
 from kvstore.member.state.auth.store import Access, Identity
 from kvstore.member.state.encoding.protobuf import varint
 from kvstore.member.state.watch.watcher import Watcher
@@ -256,9 +257,7 @@ class WatchStream:
         try:
             request = WatchRequest.FromString(data)
         except DecodeError as error:
-            self._close()
-            self._ended = True
-            self.call.finish(*status_of(errors.MalformedRequest(error)))
+            self._finish(*status_of(errors.MalformedRequest(error)))
             return
         kind = request.WhichOneof("request_union")
         began = perf_counter()
@@ -348,6 +347,14 @@ class WatchStream:
         if self.service.unchecked.pop(self._number, None) is None or not self._context.auth.enabled:
             return
         access = self._access()
+        if isinstance(access, PasswordChanged):
+            for watch in list(
+                self.watches.values()
+            ):  # immediately, because the hub may be about to send events
+                self._remove(watch)
+            # etcd's clients log in again and resume their watches only after this status.
+            self._finish(Status.UNAVAILABLE, access.text)
+            return
         if isinstance(access, errors.StoreError):
             forbidden_watches, text = list(self.watches.values()), access.text
         else:
@@ -405,6 +412,11 @@ class WatchStream:
         if watch.watcher is not None:
             self._hub.cancel(watch.watcher)
             watch.watcher = None  # breaks the reference cycle
+
+    def _finish(self, status: int, text: str) -> None:
+        self._close()
+        self._ended = True
+        self.call.finish(status, text)
 
     def _close(self) -> None:
         self.service.closed(self._number)
