@@ -18,10 +18,11 @@ from dns.rdataclass import IN
 from dns.rdatatype import AAAA, SRV, A, RdataType
 
 from kvstore.services.routing.host_names import canonical_ip
-from kvstore.shared.instance import split_address
+from kvstore.shared.instance import is_loopback, split_address
 
 RECORD_BYTES_MIN = 16  # an A record with a compressed name
 _HEADER = struct.Struct(">6H")
+_LOCALHOST = dns.name.from_text("localhost")  # All names under it are loopback (RFC 6761, 6.3).
 _TYPE_AND_CLASS_BYTES = 4
 _POINTER, _POINTER_OFFSET_MAX = 0xC000, 0x3FFF
 _QUESTION_NAME = (_POINTER | _HEADER.size).to_bytes(2)
@@ -37,6 +38,9 @@ class Records(NamedTuple):
     label: bytes = b""  # ADDRESS in the target's name, ADDRESS.SERVICE.zone
     # The target's address record, before and after SERVICE.zone. It is empty if the target is a host name.
     additional: tuple[bytes, ...] = ()
+    has_loopback_address: bool = False
+    # Another host resolves any host name but localhost for itself, even if the name is loopback on this host.
+    has_loopback_target: bool = False
 
 
 class Listing(NamedTuple):
@@ -44,6 +48,12 @@ class Listing(NamedTuple):
 
     instances: Sequence[Records]
     target_parent: bytes = b""  # the encoded name SERVICE.zone for SRV records, and empty for addresses
+
+    def without_loopback(self) -> Listing:
+        """Returns the answer for a client on another host, which a loopback address would lead to itself."""
+        if self.target_parent:
+            return Listing([one for one in self.instances if not one.has_loopback_target], self.target_parent)
+        return Listing([one for one in self.instances if not one.has_loopback_address])
 
 
 def encode_records(address: str, weight: int, resolved: str, parent: dns.name.Name, ttl_s: int) -> Records:
@@ -58,12 +68,15 @@ def encode_records(address: str, weight: int, resolved: str, parent: dns.name.Na
     label = _label(ip) if ip else b""
     target = dns.name.from_text(host) if has_host_name else dns.name.Name((label, *parent.labels))
     srv = _QUESTION_NAME + unnamed(SRV, struct.pack(">3H", 0, weight, port) + encode_name(target))
+    has_loopback_target = target.is_subdomain(_LOCALHOST) if has_host_name else is_loopback(ip)
     if not ip:
-        return Records(weight, srv)
+        return Records(weight, srv, has_loopback_target=has_loopback_target)
     kind = AAAA if ":" in ip else A
     record = unnamed(kind, ipaddress.ip_address(ip).packed)
     additional = () if has_host_name else (bytes([len(label)]) + label, record)
-    return Records(weight, srv, _QUESTION_NAME + record, kind, label, additional)
+    return Records(
+        weight, srv, _QUESTION_NAME + record, kind, label, additional, is_loopback(ip), has_loopback_target
+    )
 
 
 def encode_name(name: dns.name.Name) -> bytes:

@@ -75,3 +75,10 @@ def test_a_zone_name_without_room_for_services_is_rejected():
     new_zone(origin)
     with pytest.raises(ValueError, match="too long for a zone name"):
         new_zone(origin + ".zzzzzz")
+
+
+def test_no_name_of_a_service_gives_another_host_a_loopback_address():
+    zone, directory = new_zone(), Directory()
+    directory.services["web"] = [Instance("web", "a", "127.0.0.1:80"), Instance("web", "b", "10.0.0.1:80")]
+    zone.update(directory, {"web"})
+    assert addresses(zone, "web") == addresses(zone, f"{identifier('web')}._id") == ["10.0.0.1"]

@@ -48,9 +48,9 @@ def zone():
     return zone_with_services
 
 
-def ask(zone, name, kind, *, is_tcp=False, edns=-1, payload=1232):
+def ask(zone, name, kind, *, is_tcp=False, edns=-1, payload=1232, server=SERVER):
     query = dns.message.make_query(name, kind, use_edns=edns, payload=payload if edns >= 0 else None)
-    reply = zone.answer(query.to_wire(), SERVER, is_tcp=is_tcp)
+    reply = zone.answer(query.to_wire(), server, is_tcp=is_tcp)
     assert len(reply) <= (65_535 if is_tcp else max(512, payload) if edns >= 0 else 512)
     answer = dns.message.from_wire(reply)
     assert answer.id == query.id
@@ -60,6 +60,46 @@ def ask(zone, name, kind, *, is_tcp=False, edns=-1, payload=1232):
 
 def texts(reply):
     return sorted(record.to_text() for rrset in reply.answer for record in rrset)
+
+
+@pytest.mark.parametrize("is_tcp", [False, True])
+@pytest.mark.parametrize(
+    ("name", "kind", "everywhere", "only_local"),
+    [
+        ("web", "A", ["10.0.0.1"], ["127.0.0.1", "127.0.0.2", "127.0.0.3", "127.0.1.1"]),
+        ("web", "AAAA", [], ["::1"]),
+        ("web", "ANY", ["10.0.0.1"], ["127.0.0.1", "127.0.0.2", "127.0.0.3", "127.0.1.1", "::1"]),
+        ("web", "SRV", ["1", "7"], ["2", "3", "4", "5", "6"]),
+        ("_web._tcp", "SRV", ["1", "7"], ["2", "3", "4", "5", "6"]),
+        ("_web._tcp", "ANY", ["1", "7"], ["2", "3", "4", "5", "6"]),
+        ("127-0-0-1.web", "A", [], ["127.0.0.1"]),
+        ("0--1.web", "AAAA", [], ["::1"]),
+        ("127-0-0-9.web", "A", [], ["127.0.0.9"]),  # the target of a removed instance
+    ],
+)
+def test_only_queries_over_loopback_get_loopback_addresses(zone, name, kind, everywhere, only_local, is_tcp):
+    """An SRV record is identified by its port."""
+    hosts = [
+        "10.0.0.1",
+        "127.0.0.1",
+        "[::1]",
+        "[::ffff:127.0.0.2]",
+        "LocalHost",
+        "unresolved.localhost",
+        "own-name",
+    ]
+    zone.services["web"].update([instance("127.0.0.9:80")])
+    zone.services["web"].update(
+        [instance(f"{host}:{port}") for port, host in enumerate(hosts, 1)],
+        {"LocalHost:5": "127.0.0.3:5", "own-name:7": "127.0.1.1:7"},
+    )
+    for server in ("127.0.0.1", SERVER, "::1", "2001:db8::53"):
+        reply = ask(zone, f"{name}.kv.internal", kind, is_tcp=is_tcp, server=server)
+        is_local = server in ("127.0.0.1", "::1")
+        answers = sorted(text.split()[2] if " " in text else text for text in texts(reply))
+        assert answers == sorted(everywhere + only_local * is_local), server
+        assert reply.rcode() == dns.rcode.NOERROR and bool(reply.authority) == (not answers)
+        assert is_local or {str(record) for rrset in reply.additional for record in rrset} <= {"10.0.0.1"}
 
 
 async def test_a_host_name_is_resolved_for_address_records_and_kept_in_srv_records(zone):
