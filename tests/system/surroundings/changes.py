@@ -51,7 +51,7 @@ def own_address_changes(world):
 
 def password_is_changed(world):
     """Changes the password and restores it, because the programs keep using the old password. This ends the
-    streams of `kvctl watch`, `kvctl services watch` and `kvctl snapshot save`, which fail because they cannot log in."""
+    streams of `kvctl watch`, `kvctl services watch` and `kvctl snapshot save`, which then cannot log in."""
     with world.client() as client:
         client.user_change_password(USER, "new")
         time.sleep(SHORT_S)
