@@ -88,6 +88,13 @@ class InstanceTable:
         for key, instance in self._instances.items():
             yield key, self._with_drain(key, instance)
 
+    def by_service(self) -> dict[str, list[Instance]]:
+        """Returns the instances of each service, with their drains applied."""
+        services: dict[str, list[Instance]] = {}
+        for _, instance in self:
+            services.setdefault(instance.service, []).append(instance)
+        return services
+
     def get(self, key: bytes) -> Instance | None:
         """Returns the instance with this key, with its drain applied, or None."""
         instance = self._instances.get(key)

@@ -8,6 +8,7 @@ from typing import Any
 from kvstore.services.certificates.plain_hosts import https_hosts
 from kvstore.shared.instance import Instance, State
 from kvstore.shared.routes import Route
+from kvstore.up.report.access import bypass_problems, unclaimed_rules_warnings
 from kvstore.up.report.certificates import add_certificate
 from kvstore.up.report.cluster import cluster_problems, cluster_warnings, part_entry
 from kvstore.up.report.containers import add_containers
@@ -15,7 +16,7 @@ from kvstore.up.report.entries import REMOVED, SECTIONS, Entry
 from kvstore.up.report.facts import Facts, valid_routes
 from kvstore.up.report.instances import service_entry
 from kvstore.up.report.proxy import add_traffic, correct_by_proxy
-from kvstore.up.report.sites import bypass_problems, site_entry
+from kvstore.up.report.sites import site_entry
 
 
 def build(facts: Facts, now_ms: int) -> dict[str, Any]:
@@ -57,9 +58,12 @@ def build(facts: Facts, now_ms: int) -> dict[str, Any]:
     site_entries = sorted(sites.values(), key=lambda site: site.name)
     sections = [[part_entry(part, facts) for part in facts.parts], site_entries, services, containers]
     problems = [*facts.problems, *cluster_problems(facts), *bypass_problems(facts)]
+    warnings = [*facts.warnings, *cluster_warnings(facts)]
+    if facts.routes is not None:
+        warnings += unclaimed_rules_warnings(facts.routes)
     return {
         "ok": not problems and not any(entry.problems for entries in sections for entry in entries),
         "problems": problems,
-        "warnings": [*facts.warnings, *cluster_warnings(facts)],
+        "warnings": warnings,
         **{name: [*map(Entry.to_json, entries)] for name, entries in zip(SECTIONS, sections, strict=True)},
     }

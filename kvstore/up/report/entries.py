@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
+
+from kvstore.shared.route_summary import RouteAccess
 
 SERVED, NOT_SERVED, REMOVED, UNKNOWN = "served", "not served", "removed", "unknown"
 SECTIONS = ("parts", "sites", "services", "containers")
@@ -40,6 +43,8 @@ class Entry:
     problems: list[Problem] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     traffic: Traffic | None = None
+    access: RouteAccess | None = None  # None unless the entry is a private site
+    shares: dict[str, float] = field(default_factory=dict)  # percentages of the requests, by instance ID
 
     def fail(self, text: str) -> None:
         self.state = NOT_SERVED
@@ -47,3 +52,7 @@ class Entry:
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self) | {"problems": [*map(str, self.problems)]}
+
+
+def release_command(route: str) -> str:
+    return f"kvctl services release {shlex.quote(route)}"

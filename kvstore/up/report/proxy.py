@@ -63,10 +63,11 @@ def correct_by_proxy(sites: dict[Route, Entry], facts: Facts) -> list[Entry]:
                 for text, subject in site.problems
             ]
             if names and site.state != SERVED:
-                site = sites[route] = Entry(site.name, SERVED)
+                site = sites[route] = Entry(site.name, SERVED, access=site.access)
             elif not names and (site.state == SERVED or (site.state == REMOVED and route in wanted)):
                 site.warnings = []
                 site.fail("the proxy of this host has no usable instance for it")
-            site.summary = ", ".join(names)
+            site.summary = "; ".join(filter(None, [", ".join(names), str(site.access or "")]))
+            site.shares = {}  # The proxy reports only names.
     named = set(chain(*(served or {}).values()))
     return [Entry(name, "running", ", ".join(ready[name])) for name in sorted(ready.keys() - named)]

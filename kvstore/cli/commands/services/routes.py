@@ -8,7 +8,8 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from collections import defaultdict
+from collections.abc import Set
+from dataclasses import asdict, replace
 from typing import Any
 
 import click
@@ -26,7 +27,9 @@ from kvstore.services.certificates.status import Status, error_lines
 from kvstore.services.readiness.stored import load
 from kvstore.shared.candidates import route_candidates
 from kvstore.shared.instance import ROOT
-from kvstore.shared.routes import ROUTES_ROOT, read_table
+from kvstore.shared.instance_table import InstanceTable
+from kvstore.shared.route_summary import RouteAccess, access_of, format_percent, percentages
+from kvstore.shared.routes import ROUTES_ROOT, RouteTable, read_table
 
 GRANT_READ = "grant it with `kvctl user add USER --no-password --preset router`"
 
@@ -43,43 +46,26 @@ def routes(settings: Settings) -> None:
     Competing services claim the route too, but receive none of its requests. They are listed in the order in which
     they would take it over. The number of ready instances is ? if the user may not read all services.
 
+    A private route shows its kinds of access rule, which are "stored" if no ready instance has rules. A route of a
+    service with a traffic split shows the percentage of its requests that each instance receives.
+
     If the built-in proxy manages certificates and the user may read /kvstore/certificates/, each route also shows
     when its host's certificate expires. The CA's last error, the next attempt and the next step follow the table.
     """
     form, now_ms = output_format(settings), time.time_ns() // 1_000_000
 
-    async def read(client: aio.Client) -> tuple[list[dict[str, Any]], dict[str, Status] | None]:
+    async def read(client: aio.Client) -> tuple[list[dict[str, Any]], dict[str, Status] | None, Set[str]]:
         table, invalid = read_table((await read_claims(client)).values())
         for key, reason in invalid.items():
             click.echo(f"{key.decode(errors='replace')!r} is ignored: {reason}", err=True)
-        ready, instances, splits = None, [], {}
+        stored = None
         with contextlib.suppress(PermissionDenied):
             stored, _ = await load(client, ROOT.encode())
-            instances, splits = [instance for _, instance in stored], stored.shares
-            ready = defaultdict(list)
-            for instance in instances:
-                if instance.is_ready:
-                    ready[instance.service].append(instance)
-        statuses = await certificates.read_statuses(client, https_hosts(table, instances), now_ms)
-        route_records = [
-            {
-                "route": str(route),
-                "service": owner,
-                "ready": None
-                if ready is None
-                else len(route_candidates(route, table, ready[owner], splits.get(owner)).instances),
-                "competing": table.conflicts.get(route, []),
-                **(
-                    {}
-                    if statuses is None
-                    else {"certificate": certificates.as_json(statuses.get(route.host))}
-                ),
-            }
-            for route, owner in sorted(table.owners.items(), key=lambda item: (item[0].host, item[0].path))
-        ]
-        return route_records, statuses
+        hosts = https_hosts(table, (instance for _, instance in stored or ()))
+        statuses = await certificates.read_statuses(client, hosts, now_ms)
+        return _records(table, stored, statuses), statuses, stored.shares.keys() if stored else set()
 
-    route_records, statuses = with_client(settings, read)
+    route_records, statuses, split_services = with_client(settings, read)
     if form == "json":
         click.echo(json.dumps(route_records))
         return
@@ -87,11 +73,23 @@ def routes(settings: Settings) -> None:
     from rich.text import Text
 
     table = Table(*(Column(name, overflow="fold") for name in ("route", "service", "ready", "competing")))
-    if statuses is not None:
-        table.add_column("certificate", overflow="fold")
+    has_shares = any(record["shares"] and record["service"] in split_services for record in route_records)
+    has_access = any(record["access"] for record in route_records)
+    for name, is_shown in (
+        ("shares", has_shares),
+        ("access", has_access),
+        ("certificate", statuses is not None),
+    ):
+        if is_shown:
+            table.add_column(name, overflow="fold")
     for record in route_records:
         ready_text = "?" if record["ready"] is None else str(record["ready"])
         cells = [record["route"], record["service"], ready_text, " ".join(record["competing"])]
+        if has_shares:
+            shares = record["shares"].items()
+            cells.append(", ".join(f"{name} {format_percent(percent)}" for name, percent in shares))
+        if has_access:
+            cells.append(str(RouteAccess(**record["access"])) if record["access"] else "")
         if statuses is not None:
             cells.append(certificates.as_cell(statuses.get(record["route"].partition("/")[0]), now_ms))
         table.add_row(*map(Text, cells))
@@ -101,6 +99,32 @@ def routes(settings: Settings) -> None:
         *error_lines(statuses or {}, now_ms),
     ):
         click.echo(line)
+
+
+def _records(
+    table: RouteTable, stored: InstanceTable | None, statuses: dict[str, Status] | None
+) -> list[dict[str, Any]]:
+    """Returns the JSON record of each route. `stored` is None if the user may not read the instances, in which case
+    only the stored access rules are known."""
+    members, splits = (stored.by_service(), stored.shares) if stored else ({}, {})
+    records = []
+    for route, owner in sorted(table.items(), key=lambda item: (item[0].host, item[0].path)):
+        chosen = route_candidates(route, table, members.get(owner, ()), splits.get(owner))
+        access = access_of(chosen)
+        if access and stored is None:  # The instances may have the same rules.
+            access = replace(access, is_stored=False)
+        record: dict[str, Any] = {
+            "route": str(route),
+            "service": owner,
+            "ready": None if stored is None else sum(instance.is_ready for instance in chosen.instances),
+            "competing": table.conflicts.get(route, []),
+            "shares": None if stored is None else percentages(chosen),
+            "access": asdict(access) if access else None,
+        }
+        if statuses is not None:
+            record["certificate"] = certificates.as_json(statuses.get(route.host))
+        records.append(record)
+    return records
 
 
 async def read_claims(client: aio.Client) -> dict[bytes, aio.KeyValue]:
