@@ -31,7 +31,7 @@ class OutgoingCall:
 
     method: str
     endpoint: str
-    metadata: dict[str, str] = field(default_factory=dict)
+    metadata: dict[str, str] = field(default_factory=dict, repr=False)  # It may contain a credential.
 
 
 Interceptor = Callable[[OutgoingCall], AbstractContextManager[object]]

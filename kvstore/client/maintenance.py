@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from kvstore.client import snapshot
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 from kvstore.client.rpc._hints import takes_seconds
+from kvstore.client.rpc._secrets import handles_password
 from kvstore.client.rpc.caller import CallerMethods
 from kvstore.client.rpc.methods import ALARM, DEFRAGMENT
 from kvstore.pb import etcdserverpb_pb2 as pb
@@ -37,6 +38,7 @@ class MaintenanceMethods(CallerMethods):
         )
         await self.caller.write(ALARM, request)
 
+    @handles_password
     @takes_seconds
     async def defragment(self, endpoint: str | None = None, *, timeout_s: float = 60.0) -> None:
         """Returns the free space in one member's database to the file system. `endpoint` selects the member, and
@@ -45,6 +47,7 @@ class MaintenanceMethods(CallerMethods):
             self._endpoint_or_current(endpoint), DEFRAGMENT, pb.DefragmentRequest(), timeout_s=timeout_s
         )
 
+    @handles_password
     async def save_snapshot(self, path: str | os.PathLike[str], endpoint: str | None = None) -> int:
         """Saves a snapshot of one member's data to `path`, and returns its size in bytes. The file appears only when it
         is complete. Both `kvctl snapshot restore` and etcd's tools can restore it.

@@ -10,6 +10,7 @@ from typing import Any, Self
 from kvstore.client import Client
 from kvstore.client.recipes._life_cycle import LifeStatus
 from kvstore.client.recipes._startable import Startable, on_loop_of
+from kvstore.client.rpc._secrets import handles_password
 from kvstore.client.sync import Client as SyncClient
 from kvstore.client.threads.background_loop import run
 from kvstore.client.threads.cancellation import finish, spawn, stop
@@ -55,6 +56,7 @@ class Background(Startable):
         """Ends the task and waits for it."""
         await stop(self._task)
 
+    @handles_password
     def _begin_work(self) -> None:
         endpoints = self._endpoints
         self._started = asyncio.Event()

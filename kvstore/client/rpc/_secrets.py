@@ -1,17 +1,35 @@
-"""Keeps passwords out of tracebacks, whose variables error trackers and debug pages record."""
+"""Keeps passwords and tokens out of tracebacks, whose variables error trackers and debug pages record."""
 
 from __future__ import annotations
 
 import functools
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, cast
 
 
+class _Concealed(str):
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "'***'"
+
+
+def concealed(text: str) -> str:
+    """Returns an equal string whose repr() hides the text, also within a container. This protects a token in every
+    frame that it passes through, at no cost per request."""
+    return _Concealed(str.__str__(text)) if text and isinstance(text, str) else text
+
+
+def concealed_metadata(metadata: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    """Returns the application's metadata as header fields. Any value may be a credential, such as that of a gateway."""
+    return tuple((name.lower(), concealed(value)) for name, value in metadata.items())
+
+
 def handles_password[Function: Callable[..., Any]](function: Function) -> Function:
-    """A decorator for a function that receives or reads a password. The traceback of an exception ends at the call of
-    the function, and does not have its arguments."""
+    """A decorator for a function that receives or reads a password, or a URL that may contain one. The traceback of
+    an exception ends at the call of the function, and does not have its arguments."""
 
     def call(*arguments: Any, **named: Any) -> Any:
         unrelated = sys.exception()

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import AuthNotEnabled, AuthStoreOld, ClientError, InvalidAuthToken, NoUserName
+from kvstore.client.rpc._secrets import concealed
 
 Authenticate = Callable[[Endpoint, float], Awaitable[str]]
 REFUSALS = (InvalidAuthToken, AuthStoreOld, NoUserName)
@@ -50,7 +51,7 @@ class Login:
             if self._has_fetched and self.token != refused:
                 return
             try:
-                self.token = await self._authenticate(endpoint, timeout_s)
+                self.token = concealed(await self._authenticate(endpoint, timeout_s))
             except AuthNotEnabled:
                 self.token = self._placeholder
             self._has_fetched = True

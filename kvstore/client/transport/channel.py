@@ -301,8 +301,10 @@ class Channel:
         if left_s <= 0:
             return Ending(Status.DEADLINE_EXCEEDED, "no time is left for the call", Delivery.UNSENT), b""
         listener = _UnaryListener(loop.create_future())
-        block = self._heads.block(path, metadata, left_s)
-        call = connection.open(block, listener, message=message, ends=True, deadline=deadline)
+        # The header block contains the token, so no variable of this frame may hold it while the call waits.
+        call = connection.open(
+            self._heads.block(path, metadata, left_s), listener, message=message, ends=True, deadline=deadline
+        )
         try:
             ending = await listener.done
         except asyncio.CancelledError:

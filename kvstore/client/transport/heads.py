@@ -6,6 +6,7 @@ import functools
 import math
 
 from kvstore.client.endpoints import Endpoint
+from kvstore.client.rpc._secrets import handles_password
 from kvstore.transport.wire.frames import literal
 from kvstore.version import VERSION
 
@@ -37,11 +38,15 @@ class Heads:
         if block is None:
             if len(self._blocks) >= _BLOCKS_MAX:
                 self._blocks.clear()  # Most of the blocks contain expired tokens.
-            extra = b"".join(literal(name, value) for name, value in metadata)
             block = self._blocks[path, metadata] = (
-                self._method_and_scheme + literal(":path", path) + self._common + extra
+                self._method_and_scheme + literal(":path", path) + self._common + _encoded(metadata)
             )
         return block if left_s is None else block + _timeout(_rounded(left_s))
+
+
+@handles_password  # A token may not be encodable.
+def _encoded(metadata: Metadata) -> bytes:
+    return b"".join(literal(name, value) for name, value in metadata)
 
 
 def _rounded(timeout_s: float) -> int:
