@@ -51,6 +51,19 @@ def test_json_log_format(monkeypatch, output):
     assert lines[1]["urls"] == ["http://a:1", "http://b:1"]
 
 
+@pytest.mark.parametrize("log_format", ["", "json", "console"])
+def test_the_password_of_a_url_is_hidden(monkeypatch, log_format):
+    monkeypatch.setattr(sys, "stderr", stream := Terminal())
+    log.configure("info", log_format)
+    log.warn(
+        "cannot reach http://app:hunter2@a:1", urls=["http://b:1", "https://:hun@ter2@c:1/x@y"], to="ann@d"
+    )
+    log.close()
+    text = stream.getvalue()
+    assert "hun" not in text and "ter2" not in text
+    assert all(rest in text for rest in ("http://xxxxx@a:1", "http://b:1", "https://xxxxx@c:1/x@y", "ann@d"))
+
+
 def test_several_outputs(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "stdout", stream := io.StringIO())
     log_messages(outputs=["stdout", str(tmp_path / "file")])
