@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from itertools import groupby
 from typing import NoReturn
 
+from kvstore.backup.live_auth import check_protection
 from kvstore.backup.migration_stores import (
     RETRY_PAUSE_S,
     Change,
@@ -46,10 +47,12 @@ class Mirror:
         warn: Callable[[str], object],
         skips: Callable[[bytes], bool] = lambda key: False,
         report_skipped: Callable[[], object] = lambda: None,
+        allows_open_target: bool = False,
     ) -> None:
         """`dest_prefix` replaces `prefix` at the destination. `ttl_s` is the TTL of the copies' lease, or 0 for
         none. A key is not copied if `skips` is true for its name at the source or at the destination.
-        `report_skipped` is called after each group of keys has been passed to `skips`."""
+        `report_skipped` is called after each group of keys has been passed to `skips`. `allows_open_target` permits
+        copying a protected source to a destination that anyone can read."""
         self.count = 0  # the number of copied operations
         # The first revision that is not copied yet. It is 0 during the first copy, which cannot be resumed.
         self.next_revision = next_revision
@@ -62,16 +65,22 @@ class Mirror:
         self._warn = warn
         self._skips = skips
         self._report_skipped = report_skipped
+        self._allows_open_target = allows_open_target
         self._lease_id = 0
 
     async def run(self) -> None:
         """Runs the mirror until it is canceled. Raises ClientError and MigrationFailed."""
         # This check also fails early if the destination is wrong.
-        is_same_cluster = await are_one_cluster(MigrationStore(self._source), MigrationStore(self._target))
+        source, target = MigrationStore(self._source), MigrationStore(self._target)
+        is_same_cluster = await are_one_cluster(source, target)
         if is_same_cluster and self._dest_prefix.startswith(self._prefix):
             raise MigrationFailed(
                 "source and destination are the same cluster, so each copy would be copied again: give a --dest-prefix "
                 "that does not begin with --prefix"
+            )
+        if not is_same_cluster and not self._allows_open_target:
+            await check_protection(
+                source, target, "pass --dest-user root, or pass --dest-open if these keys are public"
             )
         if not self._ttl_s:
             await self._follow_forever()

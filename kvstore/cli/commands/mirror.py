@@ -65,13 +65,15 @@ DEST_NAMES = ("cacert", "cert", "key", "user", "password")
     flag_value=True,
     default=True,
 )
+@switch("--dest-open", "Copy the keys of a protected source although anyone can read the destination.")
 @include_flag
 @click.pass_obj
 def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any) -> None:
     """Copy keys to another cluster and keep copying their changes until stopped.
 
     The source is --endpoints. DESTINATION is one or more HOST:PORT, separated by commas. Other keys of the
-    destination are not changed.
+    destination are not changed. If the source requires a login or a client certificate, the destination must
+    require one too when the command starts, unless you pass --dest-open.
     """
     if len(arguments) != 1:
         raise bad_arguments("make-mirror takes one destination argument")
@@ -110,6 +112,7 @@ def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any)
                 warn=lambda text: click.echo(text, err=True),
                 skips=system_keys.skips,
                 report_skipped=system_keys.report,
+                allows_open_target=flags["dest_open"],
             )
             await _run_until_stopped(mirror, math.ceil(flags["ttl"]))
             # A resumed mirror does not see the keys that an earlier run has copied.

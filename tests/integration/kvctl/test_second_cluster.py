@@ -1,4 +1,4 @@
-"""A command that connects to two clusters sends each of them only its own credentials."""
+"""A command that connects to two clusters sends each of them only its own credentials, and exposes no protected key."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
@@ -85,17 +85,23 @@ def test_missing_password_names_the_second_clusters_flag(first_cluster, second_c
     assert status and f"{COMMANDS[command]} guest:PASSWORD" in errors.decode()
 
 
-@pytest.mark.parametrize("scheme", ["", "http://"])
-def test_mirror_within_one_cluster_keeps_the_token(first_cluster, monkeypatch, scheme):
+@pytest.fixture
+def mirror_stops_after_copying(monkeypatch):
     async def copy_and_stop(mirror, ttl_s):
         task = asyncio.create_task(mirror.run())
-        while not mirror.next_revision:
-            assert not task.done(), task.exception()
+        while not mirror.count:
+            if task.done():
+                return task.result()
             await asyncio.sleep(0.002)
         task.cancel()
         await asyncio.wait([task])
 
     monkeypatch.setattr(mirror_command, "_run_until_stopped", copy_and_stop)
+
+
+@pytest.mark.usefixtures("mirror_stops_after_copying")
+@pytest.mark.parametrize("scheme", ["", "http://"])
+def test_mirror_within_one_cluster_keeps_the_token(first_cluster, scheme):
     endpoint, token = first_cluster
     variables = {"KVCTL_ENDPOINTS": endpoint, "KVCTL_AUTH_JWT_TOKEN": token}
 
@@ -105,3 +111,40 @@ def test_mirror_within_one_cluster_keeps_the_token(first_cluster, monkeypatch, s
 
     assert status == 0, errors
     assert run_kvctl(["get", "copy"], variables=variables)[1].split() == [b"copy", b"v"]
+
+
+@pytest.mark.usefixtures("mirror_stops_after_copying")
+def test_protected_keys_reach_an_open_cluster_only_on_request(first_cluster):
+    source, _ = first_cluster
+    login = f"root:{PASSWORD}"
+    with running_cluster(flags=["--bcrypt-cost=4"]) as cluster:
+        [target] = cluster.endpoints
+
+        def on_target(*words):
+            status, output, errors = run_kvctl([f"--endpoints={target}", *words])
+            assert status == 0, errors
+            return output.split()
+
+        def mirror(*flags):
+            words = [f"--endpoints={source}", f"--user={login}", "make-mirror", target, "--prefix=k"]
+            status, _, errors = run_kvctl([*words, *flags])
+            return status, errors.decode()
+
+        for flags in ((), ("--rev=1",), ("--ttl=1m",), (f"--dest-user={login}",)):
+            status, errors = mirror(*flags)
+            assert status == 1 and "kvctl auth enable" in errors and "--dest-open" in errors, errors
+        status, _, errors = run_kvctl(
+            [f"--endpoints={target}", "migrate", f"--from={source}", f"--from-user={login}"]
+        )
+        assert status == 1 and b"would serve the copies to anyone" in errors, errors
+        assert on_target("get", "", "--prefix") == []
+
+        assert mirror("--dest-open", "--dest-prefix=public")[0] == 0
+        assert on_target("get", "public") == [b"public", b"v"]
+
+        on_target("user", "add", login)
+        on_target("auth", "enable")
+        status, errors = mirror()
+        assert status == 1 and "to anyone" not in errors, errors
+        assert mirror(f"--dest-user={login}")[0] == 0
+        assert on_target(f"--user={login}", "get", "k") == [b"k", b"v"]
