@@ -95,7 +95,13 @@ def create_clients(directory: Directory, users: Sequence[str], valid_for: timede
     """Writes a directory for each user, with the cluster's endpoints if those are known. Returns the
     directories."""
     identities = {directory.holder("client", user): Identity.of_user(user) for user in users}
+    membership = settings.membership(directory)
     directory.create(identities, valid_for)
-    if (membership := settings.membership(directory)) is not None:
-        settings.update_clients(directory, *membership)
+    for holder in directory.holders():
+        if holder.kind == "client" and membership is not None:
+            try:
+                settings.update_client(holder, *membership)
+            except PermissionError:  # An earlier directory may have been given to its user.
+                if holder in identities:
+                    raise
     return list(identities)

@@ -16,7 +16,7 @@ from typing import Literal
 
 from cryptography import x509
 
-from kvstore.certs import files
+from kvstore.certs import files, undo
 from kvstore.certs.authority import CLOCK_SKEW, Authority, Identity, has_issued, issuers_of, label_of, new_key
 from kvstore.certs.ledger import Ledger, Record, start_of
 from kvstore.certs.names import CertsError
@@ -141,7 +141,7 @@ class Directory:
             raise CertsError(
                 f"{self.path} already has a CA: replace it with `kvctl certs rotate-ca`, or choose another --dir"
             )
-        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        undo.make_directory(self.path)
         authority = Authority.create(new_key(), valid_for)
         files.write_key(self.path / CA_KEY, authority.key)
         files.write_certificates(self.path / CA_CERT, [authority.certificate])
@@ -171,7 +171,7 @@ class Directory:
             )
         ledger.save()
         for holder, key, certificate in new_credentials:
-            holder.path.parent.mkdir(mode=0o700, exist_ok=True)
+            undo.make_directory(holder.path.parent)
             draft = Holder(holder.kind, Path(tempfile.mkdtemp(prefix=".", dir=holder.path.parent)))
             try:
                 files.write_key(draft.key_path, key)
@@ -180,8 +180,8 @@ class Directory:
                 for name, text in (extra_files or {}).get(holder, {}).items():
                     files.write(draft.path / name, text.encode())
                 if self.has_ended(holder):
-                    shutil.rmtree(holder.path)
-                draft.path.rename(holder.path)
+                    undo.delete_directory(holder.path)
+                undo.install_directory(draft.path, holder.path)
             finally:
                 shutil.rmtree(draft.path, ignore_errors=True)
             sync_directory(holder.path.parent)

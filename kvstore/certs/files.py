@@ -9,6 +9,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 
+from kvstore.certs import undo
 from kvstore.certs.authority import Key
 from kvstore.certs.names import CertsError
 from kvstore.shared.system.durable import write_file
@@ -51,4 +52,5 @@ def write_key(path: Path, key: Key, *, replace: bool = False) -> None:
 def write(path: Path, content: bytes, *, mode: int = 0o644, replace: bool = True) -> None:
     """Writes a file atomically and durably. A replaced file keeps its owner, so that a service can still read it after
     root has renewed it."""
+    undo.before_write(path)
     write_file(path, content, mode=mode, replace=replace, keep_owner=True)

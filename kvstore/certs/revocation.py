@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Mapping, Sequence
 
 from cryptography import x509
 
+from kvstore.certs import undo
 from kvstore.certs.authority import label_of
 from kvstore.certs.directory import Directory
 from kvstore.certs.ledger import Ledger, backdated_now, start_of
@@ -69,4 +69,4 @@ def record(directory: Directory, revocations: Mapping[str, int], *, keeps_curren
     ledger.save()
     for holder in directory.holders():
         if holder.label in revocations and not keeps_current:
-            shutil.rmtree(holder.path)
+            undo.delete_directory(holder.path)

@@ -18,7 +18,7 @@ from typing import Literal
 
 from cryptography import x509
 
-from kvstore.certs import files
+from kvstore.certs import files, undo
 from kvstore.certs.authority import Authority, has_issued, new_key
 from kvstore.certs.directory import Directory
 from kvstore.certs.names import CertsError
@@ -83,6 +83,7 @@ def reissue(directory: Directory, valid_for: timedelta, *, keeps_periods: bool =
     )
     if stage == "reissue":
         (directory.path / NEXT_KEY).replace(directory.path / CA_KEY)
+        undo.keep()  # The old CA's key is gone.
         sync_directory(directory.path)
 
 

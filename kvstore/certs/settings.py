@@ -78,14 +78,25 @@ def members(directory: Directory) -> dict[Holder, dict[str, str]]:
 
 
 def membership(directory: Directory) -> tuple[Ports, dict[str, str]] | None:
-    """Returns the ports and the peer URLs by name as they were last recorded, or None if no member has settings."""
-    for settings in members(directory).values():
+    """Returns the ports and the peer URLs by name as they were last recorded, or None if no member has settings. A
+    directory that belongs to its member's user is skipped, unless no other one has settings."""
+    denial: PermissionError | None = None
+    for holder in directory.holders():
+        try:
+            settings = read(holder) if holder.kind == "member" else {}
+        except PermissionError as error:
+            denial = error
+            continue
+        if "ETCD_INITIAL_CLUSTER" not in settings:
+            continue
         client, peer = (
             urlsplit(settings.get(name, "")).port
             for name in ("ETCD_ADVERTISE_CLIENT_URLS", "ETCD_INITIAL_ADVERTISE_PEER_URLS")
         )
         peers = (entry.partition("=") for entry in settings["ETCD_INITIAL_CLUSTER"].split(","))
         return Ports(client or 2379, peer or 2380), {name: url for name, _, url in peers}
+    if denial is not None:
+        raise denial
     return None
 
 
@@ -106,6 +117,8 @@ def update_membership(directory: Directory, ports: Ports, peers: Mapping[str, st
 def forget_members(directory: Directory, labels: Collection[str]) -> bool:
     """Removes former members, given by labels such as members/n1, from every member and client directory. Returns
     whether any of them was listed."""
+    if not any(label.startswith("members/") for label in labels):
+        return False
     # A directory from `kvctl certs create-member` lists a member that the others do not know yet, so each list is
     # filtered separately.
     was_listed = False
@@ -117,7 +130,7 @@ def forget_members(directory: Directory, labels: Collection[str]) -> bool:
             updated = {**settings, "ETCD_INITIAL_CLUSTER": ",".join(remaining)}
             files.write(holder.path / MEMBER_FILE, _text(updated, "member.env").encode())
     # This step does not depend on `was_listed`, so that a repeated call completes an interrupted one.
-    if any(label.startswith("members/") for label in labels) and (recorded := membership(directory)):
+    if recorded := membership(directory):
         update_clients(directory, *recorded)
     return was_listed
 
@@ -126,11 +139,16 @@ def update_clients(directory: Directory, ports: Ports, peers: Mapping[str, str])
     """Records the endpoints in every client directory."""
     for holder in directory.holders():
         if holder.kind == "client":
-            settings = {
-                "KVCTL_ENDPOINTS": endpoints(ports, peers),
-                "KVCTL_CERTS_DIR": f"{CLIENTS_INSTALLED_AT}/{holder.path.name}",
-            }
-            files.write(holder.path / CLIENT_FILE, _text(settings, "kvctl.env").encode())
+            update_client(holder, ports, peers)
+
+
+def update_client(holder: Holder, ports: Ports, peers: Mapping[str, str]) -> None:
+    """Records the endpoints in one client directory."""
+    settings = {
+        "KVCTL_ENDPOINTS": endpoints(ports, peers),
+        "KVCTL_CERTS_DIR": f"{CLIENTS_INSTALLED_AT}/{holder.path.name}",
+    }
+    files.write(holder.path / CLIENT_FILE, _text(settings, "kvctl.env").encode())
 
 
 def _text(settings: Mapping[str, str], override_file: str) -> str:

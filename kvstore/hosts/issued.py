@@ -5,6 +5,7 @@ The store records them, so that any member host can revoke them and a rotation k
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
@@ -20,6 +21,8 @@ from kvstore.hosts.records import ISSUED, Fleet, Issued, fingerprint
 
 SHARED = ("clients/announcer", "clients/proxy", "clients/unit-backup", "clients/unit-router")
 """The certificates that all hosts had in common before the adoption."""
+PUTS_PER_TXN = 128
+"""The default of a member's --max-txn-ops."""
 
 
 class ManagedDirectory(Directory):
@@ -68,7 +71,7 @@ class ManagedDirectory(Directory):
 
 async def publish(client: aio.Client, directory: Directory, holders: Iterable[Holder]) -> None:
     """Records the holders' certificates in the store. Raises CertsError, OSError and ClientError."""
-    records, trusted = directory.ledger().records, directory.trusted()
+    records, trusted, puts = directory.ledger().records, directory.trusted(), []
     for holder in filter(Holder.named, holders):
         certificate, record = holder.certificate(), records[holder.label]
         issuer = next(
@@ -77,4 +80,6 @@ async def publish(client: aio.Client, directory: Directory, holders: Iterable[Ho
         entry = Issued(
             record.latest, record.key_replaced, int(certificate.not_valid_after_utc.timestamp()), issuer
         )
-        await client.put(ISSUED + holder.label, entry.encode())
+        puts.append(aio.Op.put(ISSUED + holder.label, entry.encode()))
+    for batch in itertools.batched(puts, PUTS_PER_TXN, strict=False):
+        await client.txn([], batch)

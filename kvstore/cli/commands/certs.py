@@ -14,7 +14,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from kvstore.certs import listing, rotation
+from kvstore.certs import listing, rotation, undo
 from kvstore.certs.cluster import create_clients, create_cluster, create_members
 from kvstore.certs.directory import Directory, Holder
 from kvstore.certs.names import CertsError, check_users, parse_members
@@ -134,20 +134,25 @@ _in_new_directory = functools.partial(
 )
 
 
+def all_or_nothing(function: Callable[..., None]) -> Callable[..., None]:
+    """A decorator for a command that must leave the directory unchanged if it fails."""
+    return undo.all_or_nothing(lambda text: click.echo(f"Warning: {text}", err=True))(function)
+
+
 def has_default_validity() -> bool:
     return click.get_current_context().get_parameter_source("valid_for") is ParameterSource.DEFAULT
 
 
 def _report(verb: str, directory: Directory, holders: Sequence[Holder]) -> None:
     """Reports new certificates to the user, and to the store if it has the CA."""
+    ca_expiry = directory.authority().certificate.not_valid_after_utc
+    expiries = {holder: holder.certificate().not_valid_after_utc for holder in holders}
     if isinstance(directory, ManagedDirectory):
         managed.publish(directory, holders)
-    ca_expiry, is_capped = directory.authority().certificate.not_valid_after_utc, False
-    for holder in holders:
-        expiry = holder.certificate().not_valid_after_utc
-        is_capped |= expiry == ca_expiry
+    undo.keep()
+    for holder, expiry in expiries.items():
         click.echo(f"{verb} {holder.path}, valid until {expiry:%Y-%m-%d}")
-    if is_capped:
+    if ca_expiry in expiries.values():
         click.echo(
             f"Warning: the CA expires on {ca_expiry:%Y-%m-%d}, and no certificate can be valid for longer; "
             "see `kvctl certs rotate-ca --help`",
@@ -171,6 +176,7 @@ def certs() -> None:
 @_validity("--ca-valid-for", CA_VALIDITY, "the CA")
 @port_options
 @_in_new_directory
+@all_or_nothing
 def init(
     directory: Directory,
     members: Sequence[str],
@@ -199,6 +205,7 @@ def init(
 @certs.command("create-ca", example="certs create-ca --dir certs")
 @ca_valid_for_option
 @_in_new_directory
+@all_or_nothing
 def create_ca(directory: Directory, valid_for: timedelta) -> None:
     """Create only a certificate authority (CA)."""
     expiry = directory.create_ca(valid_for).certificate.not_valid_after_utc
@@ -209,6 +216,7 @@ def create_ca(directory: Directory, valid_for: timedelta) -> None:
 @click.argument("members", nargs=-1, required=True, metavar=f"{MEMBERS} ...")
 @valid_for_option
 @functools.partial(in_directory, if_managed=JOIN_ADVICE)
+@all_or_nothing
 def create_member(directory: Directory, members: Sequence[str], valid_for: timedelta) -> None:
     """Create a directory with a certificate for each member.
 
@@ -226,6 +234,7 @@ def create_member(directory: Directory, members: Sequence[str], valid_for: timed
 @click.argument("users", nargs=-1, required=True, metavar="USER...")
 @valid_for_option
 @in_directory
+@all_or_nothing
 def create_client(directory: Directory, users: Sequence[str], valid_for: timedelta) -> None:
     """Create a directory with a certificate for each user.
 
@@ -271,6 +280,7 @@ Examples:
 @valid_for_option
 @click.option("--new-key", is_flag=True, help="Also replace the private keys.")
 @in_directory
+@all_or_nothing
 def renew(directory: Directory, names: Sequence[str], valid_for: timedelta, new_key: bool) -> None:
     """Replace the certificates of the named members and users, or of all.
 
@@ -323,6 +333,7 @@ def _rotate_in_one_step(directory: Directory) -> None:
 @rotate_ca.command("start", example="certs rotate-ca start")
 @ca_valid_for_option
 @in_directory
+@all_or_nothing
 def start(directory: Directory, valid_for: timedelta) -> None:
     """Stage 1: create a new CA, and trust both CAs."""
     if isinstance(directory, ManagedDirectory):
@@ -336,6 +347,7 @@ def start(directory: Directory, valid_for: timedelta) -> None:
 @rotate_ca.command("reissue", example="certs rotate-ca reissue")
 @valid_for_option
 @in_directory
+@all_or_nothing
 def reissue(directory: Directory, valid_for: timedelta) -> None:
     """Stage 2: issue new keys and certificates from the new CA, and delete the old CA's key."""
     is_default, holders = has_default_validity(), directory.holders()
@@ -359,6 +371,7 @@ def reissue(directory: Directory, valid_for: timedelta) -> None:
 
 @rotate_ca.command("finish", example="certs rotate-ca finish")
 @in_directory
+@all_or_nothing
 def finish(directory: Directory) -> None:
     """Stage 3: stop trusting the old CA."""
     if isinstance(directory, ManagedDirectory):

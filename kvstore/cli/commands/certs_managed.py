@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 
 from kvstore import client as aio
-from kvstore.certs import files
+from kvstore.certs import files, undo
 from kvstore.certs.authority import Authority, has_issued, new_key
 from kvstore.certs.directory import Directory, Holder
 from kvstore.cli.failures import CommandFailed
@@ -99,8 +99,20 @@ def open_directory(path: Path) -> ManagedDirectory:
 
 def publish(directory: ManagedDirectory, holders: Sequence[Holder]) -> None:
     """Gives newly issued certificates the present CAs, and records them in the store."""
+
+    async def record(client: aio.Client) -> None:
+        try:
+            await issued.publish(client, directory, holders)
+        except aio.OutcomeUnknown as error:
+            undo.keep()  # The store must not list a certificate that no longer exists.
+            labels = " ".join(holder.label for holder in holders)
+            raise CommandFailed(
+                f"the certificates were written, but the store may not have recorded them ({error.message}): run "
+                f"`kvctl certs renew {labels}`"
+            ) from None
+
     _write_trust(directory, holders)
-    with_client(click.get_current_context().obj, lambda client: issued.publish(client, directory, holders))
+    with_client(click.get_current_context().obj, record)
 
 
 def _write_trust(directory: ManagedDirectory, holders: Sequence[Holder]) -> None:

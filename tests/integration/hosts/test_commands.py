@@ -9,8 +9,9 @@ from dataclasses import replace
 import pytest
 
 from kvstore import client as aio
+from kvstore.client import NoLeader, OutcomeUnknown
 from kvstore.client.tls import from_directory
-from kvstore.hosts import rotation, store
+from kvstore.hosts import issued, rotation, store
 from kvstore.hosts.records import CLUSTER_KEY, MEMBER, HostsError, Refused
 from kvstore.hosts.token import Token
 from tools.launcher.waiting import until
@@ -106,6 +107,19 @@ async def test_one_command_rotates_the_ca_and_waits_for_an_absent_host(site):
     ]
     with pytest.raises(HostsError):
         await site.machine().join(token)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("error", [NoLeader, OutcomeUnknown])
+async def test_a_certificate_exists_only_if_the_store_may_have_recorded_it(site, error, monkeypatch):
+    async def fail(*_):
+        raise error("etcdserver: no leader")
+
+    monkeypatch.setattr(issued, "publish", fail)
+    text = await error_of(site.first, "certs create-client app")
+    is_kept = error is OutcomeUnknown
+    assert (site.first.path / "certs/clients/app").exists() == is_kept
+    assert ("kvctl certs renew clients/app" in text) == is_kept
 
 
 @pytest.mark.slow

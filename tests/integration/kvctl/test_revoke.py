@@ -3,7 +3,9 @@
 A holder is the directory with the certificate and key of one user or member."""
 
 import asyncio
+import errno
 import json
+import os
 import shutil
 import socket
 import ssl
@@ -14,8 +16,10 @@ from pathlib import Path
 import pytest
 
 from kvstore import client as aio
+from kvstore.certs import files as certs_files
 from kvstore.certs import settings
 from kvstore.certs.directory import Directory
+from kvstore.client.rpc.caller import Caller
 from tests.support.programs import run_kvctl
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Process
@@ -142,6 +146,36 @@ def test_other_clients_learn_of_the_revocation(site):
     ):
         result = subprocess.run(command, capture_output=True, text=True, env=clean_environment(), check=False)
         assert result.returncode and "has been revoked" in result.stdout + result.stderr
+
+
+@pytest.mark.parametrize("failing", ["the ledger", "the settings", "the cluster"])
+def test_a_failed_revocation_has_changed_nothing(site, failing, monkeypatch):
+    def contents():
+        return {path: path.is_file() and path.read_bytes() for path in Path("certs").rglob("*")}
+
+    def write_file(path, *arguments, **keywords):
+        if path.name == {"the ledger": "issued.json", "the settings": "client.env"}.get(failing):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
+        real_write_file(path, *arguments, **keywords)
+
+    async def reject(*_, **__):
+        raise aio.NoLeader("etcdserver: no leader")
+
+    site.add_user("web")
+    site.kvctl("certs create-member n2=127.0.0.2")
+    before, real_write_file = contents(), certs_files.write_file
+    with monkeypatch.context() as patch:
+        patch.setattr(certs_files, "write_file", write_file)
+        if failing == "the cluster":
+            patch.setattr(Caller, "write", reject)
+        site.kvctl("certs revoke web members/n2", 1)
+    assert contents() == before
+    assert "clients/web" not in site.kvctl("certs status")
+    site.kvctl("put a b", holder="web")
+
+    site.kvctl("certs revoke web members/n2")
+    assert sorted(os.listdir("certs/clients")) == ["root"]
+    assert "revoked" in site.kvctl("put a b", 1, holder="web")
 
 
 def test_a_lost_root_key_is_revoked_without_a_lockout(site):

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import itertools
 import json
 import logging
@@ -15,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.certs import files, revocation
+from kvstore.certs import files, revocation, settings, undo
 from kvstore.certs.directory import Directory
 from kvstore.client import tls
 from tests.support.programs import run_kvctl
@@ -232,6 +233,7 @@ def test_an_interrupted_stage_can_be_repeated(stage, writes, monkeypatch):
 
         with monkeypatch.context() as patch:
             patch.setattr(files, "write", failing_write)
+            patch.setattr(undo._Journal, "undo", lambda journal: None)  # A killed command undoes nothing.
             assert "No space left" in kvctl(["certs", "rotate-ca", stage, "--dir", copy])[2]
         is_between_key_and_certificate = stage == "reissue" and successful_writes in (2, 4)
         assert is_between_key_and_certificate or connects(copy, copy)
@@ -354,3 +356,69 @@ def test_only_valid_for_brings_an_expiry_forward():
         )
     certs("renew n1 --dir long --valid-for 90d")
     assert rows_by_name("--dir long")["n1"]["expires"] < before["n1"]["expires"]
+
+
+def tree():
+    """Returns every path below the working directory, with its mode and content."""
+    return {path: (path.stat().st_mode, path.is_file() and path.read_bytes()) for path in Path().rglob("*")}
+
+
+@pytest.mark.parametrize(
+    ("stages", "command"),
+    [
+        (0, "init n1=10.0.0.1 n2=10.0.0.2 --dir new/certs"),
+        (0, "create-ca --dir new"),
+        (0, "create-member n2=10.0.0.2 n3=10.0.0.3"),
+        (0, "create-client alice bob"),
+        (0, "renew --new-key"),
+        *((number, f"rotate-ca {stage}") for number, stage in enumerate(STAGES)),
+    ],
+)
+def test_a_command_that_fails_at_any_write_has_changed_nothing(stages, command, monkeypatch):
+    for stage in STAGES[:stages]:
+        certs(f"rotate-ca {stage}")
+    before, write_file = tree(), files.write_file
+    for successful_writes in itertools.count():
+        remaining_writes = iter(range(successful_writes))
+
+        def failing_write(*arguments, remaining_writes=remaining_writes, **keywords):
+            if next(remaining_writes, None) is None:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            write_file(*arguments, **keywords)
+
+        monkeypatch.setattr(files, "write_file", failing_write)
+        status, out, err = kvctl(["certs", *command.split()])
+        if status == 0:
+            break
+        assert (out, "No space left" in err, "Warning" in err, tree()) == ("", True, False, before)
+    assert successful_writes > 1 and tree() != before
+
+
+def deny(monkeypatch, directory):
+    """Makes a directory behave as if it belonged to another user. Modes would not stop root."""
+    for module, name in ((settings, "exists"), (files, "write_file")):
+        function = getattr(module, name)
+
+        def guarded(path, *arguments, function=function, **keywords):
+            if Path(directory) in path.parents:
+                raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
+            return function(path, *arguments, **keywords)
+
+        monkeypatch.setattr(module, name, guarded)
+
+
+@pytest.mark.parametrize("foreign", ["members/n1", "members/n2", "clients/root"])
+def test_a_client_is_created_although_a_directory_belongs_to_another_user(foreign, monkeypatch):
+    certs("init n1=10.0.0.1 n2=10.0.0.2 --dir two")
+    deny(monkeypatch, f"two/{foreign}")
+    certs("create-client alice --dir two")
+    assert (
+        "=https://10.0.0.1:2379,https://10.0.0.2:2379\n" in Path("two/clients/alice/client.env").read_text()
+    )
+
+
+def test_no_client_is_created_if_no_member_s_settings_can_be_read(monkeypatch):
+    before = tree()
+    deny(monkeypatch, "certs/members/n1")
+    status, _, err = kvctl(["certs", "create-client", "alice"])
+    assert (status, "member.env: Permission denied" in err, tree()) == (1, True, before)
