@@ -9,7 +9,7 @@ from kvstore.cli.commands.announce.folder import plan_of
 from kvstore.cli.options import Settings
 from kvstore.discovery import announce
 from kvstore.services.readiness import route_options
-from kvstore.services.readiness.docker.labels import InvalidLabel, read_labels, unknown_label_lines
+from kvstore.services.readiness.docker.labels import InvalidLabel, ineffective_labels, read_labels
 from kvstore.services.readiness.files.service_file import InvalidServiceFile, read_services
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.saved_state import SavedDirectory
@@ -72,7 +72,7 @@ def test_every_source_sets_the_same_options():
         assert options_of(read({"route": ROUTE, **ALL_OPTIONS})) == options_of(WITH_OPTIONS)
         assert not read({"route": ROUTE, "sticky": "false", "strip-prefix": "false"}).has_route_options
     assert (
-        unknown_label_lines(
+        ineffective_labels(
             {f"kvstore.{name}": value for name, value in {"route": ROUTE, **ALL_OPTIONS}.items()}
         )
         == []

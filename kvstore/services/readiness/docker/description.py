@@ -16,15 +16,17 @@ from kvstore.services.readiness.docker.healthcheck import Health, interval_s, re
 from kvstore.services.readiness.docker.kinds import doubtful_services, exclusion
 from kvstore.services.readiness.docker.labels import (
     PREFIX,
+    IneffectiveLabel,
     Labels,
+    ineffective_labels,
     read_identity,
     service_prefixes,
-    unknown_label_lines,
 )
 from kvstore.shared.instance import Instance
 
 REALTIME_SIGNALS = {"MIN": 34, "MAX": 64}  # SIGRTMIN and SIGRTMAX, as Docker numbers them
 MAX_PORT = 65535
+_RULE_VARIABLE = re.compile(r"kvstore\.(?:.*\.)?(?:allow|password)")
 SHOWN_RANGES = 3
 """The number of ranges that a message lists, because the details for `kvctl status` must fit into one datagram."""
 
@@ -93,6 +95,8 @@ class Container:
     healthcheck_interval_s: float
     pid: int  # of the main process, in the engine's PID namespace
     interfaces: Mapping[str, str] = field(default_factory=dict)  # network name -> the host's veth interface
+    random_ports: frozenset[int] = frozenset()  # the ports on the host that the engine chose at random
+    rule_variable: str = ""  # the name of an environment variable that is named like an access label
     # The result of parsing each label prefix for a service name, or the error. A changed container has none.
     drafts: dict[tuple[str, str], Labels | str] = field(default_factory=dict, init=False, compare=False)
 
@@ -102,8 +106,8 @@ class Container:
         return {prefix: read_identity(self.labels, prefix) for prefix in service_prefixes(self.labels)}
 
     @cached_property
-    def label_warnings(self) -> list[str]:
-        return unknown_label_lines(self.labels)
+    def ineffective_labels(self) -> list[IneffectiveLabel]:
+        return ineffective_labels(self.labels)
 
     @property
     def routes(self) -> list[str]:
@@ -152,6 +156,8 @@ def read_container(
         mode = str(network["HostConfig"].get("NetworkMode"))
         started_at = unix_time(state.get("StartedAt"))
         restart_policy = (document["HostConfig"].get("RestartPolicy") or {}).get("Name")
+        published = read_published(bound)
+        variables = (entry.partition("=")[0] for entry in config.get("Env") or ())
         return Container(
             id=document["Id"],
             name=document["Name"].lstrip("/"),
@@ -169,7 +175,9 @@ def read_container(
             stop_signal=_signal_number(config.get("StopSignal") or ""),
             shares_host=mode == "host",
             exposed=read_exposed(port_keys),
-            published=read_published(bound),
+            published=published,
+            random_ports=_random_ports(network["HostConfig"], published),
+            rule_variable=next(filter(_RULE_VARIABLE.fullmatch, variables), ""),
             networks={
                 name: attachment["IPAddress"] or f"[{attachment['GlobalIPv6Address']}]"
                 for name, attachment in (settings.get("Networks") or {}).items()
@@ -236,6 +244,25 @@ def read_published(entries: Mapping[str, Any]) -> dict[int, list[tuple[str, int]
         if _is_normalized(key) or ports[0] not in published:
             published[ports[0]] = addresses
     return published
+
+
+def _random_ports(
+    host_config: Mapping[str, Any], published: Mapping[int, list[tuple[str, int]]]
+) -> frozenset[int]:
+    """Returns the ports on the host for which the user has named neither a number nor a range. Podman chooses such a
+    port once, and then lists it as if the user had named it, so it stays the same in a restart."""
+    requested: dict[int, list[range]] = {}
+    for key, bindings in (host_config.get("PortBindings") or {}).items():
+        if len(ports := _tcp_ports(key)) == 1 and isinstance(bindings, list):
+            texts = [str(binding.get("HostPort") or "") for binding in bindings if isinstance(binding, dict)]
+            requested.setdefault(ports[0], []).extend(map(_tcp_ports, texts or [""]))
+    return frozenset(
+        host_port
+        for port, bindings in published.items()
+        if host_config.get("PublishAllPorts") or not all(requested.get(port, ()))
+        for _, host_port in bindings
+        if not any(host_port in named for named in requested.get(port, ()))
+    )
 
 
 def _host_addresses(bindings: Any) -> list[tuple[str, int]]:

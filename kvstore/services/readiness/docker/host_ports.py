@@ -7,10 +7,22 @@ the port belongs to the container that has been running longest.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from kvstore.services.readiness.docker.address import ALL_ADDRESSES, Site
 from kvstore.services.readiness.docker.description import Container, Phase
+
+SUGGESTED_PORTS = range(20000, 32760)  # Linux's random ports begin at 32768.
+RANGE_SIZE = 20  # A deployment needs two ports for each replica.
+
+
+def free_ranges(containers: Iterable[Container]) -> Iterator[range]:
+    """Yields disjoint ranges of ports, of which these containers publish none."""
+    used = {
+        port for container in containers for bindings in container.published.values() for _, port in bindings
+    }
+    ranges = (range(start, start + RANGE_SIZE) for start in SUGGESTED_PORTS[::RANGE_SIZE])
+    return filter(used.isdisjoint, ranges)
 
 
 def port_conflict(site: Site, container: Container, prefix: str, containers: Iterable[Container]) -> str:

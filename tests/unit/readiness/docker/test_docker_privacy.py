@@ -27,6 +27,10 @@ def outcome(labels, **fields):
         ({"kvstore.site-password": "team:hunter2"}, "did you mean kvstore.password?"),
         ({"kvstore.basic-auth": "team:hunter2"}, "the access rules are kvstore.allow and kvstore.password"),
         ({"kvstore.admin.allow": "10.0.0.0/8"}, "kvstore.admin.allow has no effect"),
+        *(
+            ({name: "team:hunter2"}, f"label {name} has no effect")
+            for name in "kvstore_allow kvstore-password KVSTORE.Allow kvsotre.allow kv-store.passwd kvctl.allow".split()
+        ),
         ({"kvstore.allow": " , "}, "kvstore.allow: the list is empty"),
         ({"kvstore.password": ""}, "kvstore.password: the list is empty"),
         ({"kvstore.allow": "10.1.0.5/8"}, "kvstore.allow: '10.1.0.5/8' is not"),
@@ -51,6 +55,10 @@ def test_a_mistake_serves_nothing_and_quotes_no_password(labels, text):
         ("traefik.tcp.middlewares.a.ipwhitelist.sourcerange", "10.0.0.0/8"),
         (ROUTER, "compress, x@file"),
         ("traefik.http.middlewares.a.chain.middlewares", "x@docker"),
+        (ROUTER, "authelia"),
+        ("traefik.http.routers.app.rule", "Host(`a.example`) && ClientIP(`10.0.0.0/8`)"),
+        ("caddy.import", "lan_only"),
+        ("caddy_0.route.1_import", "lan_only"),
         ("caddy.basicauth", ""),
         ("caddy_1.route.0_basic_auth.team", "hunter2"),
         ("caddy.forward_auth_2", "sso:9091"),
@@ -69,7 +77,10 @@ def test_a_foreign_access_label_needs_one_of_ours(name, value):
 @pytest.mark.parametrize(
     "labels",
     [
-        {ROUTER: "author-pages,allow-cors"},
+        {ROUTER: "zip", "traefik.http.middlewares.zip.compress": "true"},
+        {"keystore.password": "x", "password": "x", "org.example.allow": "x", "kvstore_allow": "", "": "x"},
+        {"kvstore.metrics.port": "", "kvstore.metrics.check": "/metrics"},
+        {"traefik.http.routers.app.rule": "Host(`clientip.example`)", "caddy.important": "x"},
         {ROUTER: "zip@docker", "traefik.http.middlewares.zip.compress": "true"},
         {"traefik.http.middlewares.basicauth.headers.framedeny": "true"},
         {"traefik.http.routers.forwardauth.rule": "Host(`a.example`)"},
@@ -79,6 +90,19 @@ def test_a_foreign_access_label_needs_one_of_ours(name, value):
 )
 def test_other_foreign_labels_change_nothing(labels):
     assert outcome(labels)[0]["web"].access is None
+
+
+def test_an_access_rule_among_the_variables_serves_nothing():
+    for labels, is_served in [
+        ({}, False),
+        ({"kvstore.allow": "all"}, True),
+        ({"kvstore.password": ENTRY}, True),
+    ]:
+        described = document(labels={"kvstore.route": "a.example", **labels})
+        described["Config"]["Env"] = ["KVSTORE_PASSWORD=x", "kvstore.password=team:hunter2"]
+        desired, problems = containers_with(described).desired()
+        assert bool(desired) is is_served is not ("environment variable" in str(problems))
+        assert "hunter2" not in str(problems)
 
 
 def test_a_private_port_may_be_published_only_on_a_specific_address():

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.services.readiness.docker.labels import service_of_route, unknown_label_lines
+from kvstore.services.readiness.docker.labels import ineffective_labels, service_of_route
 from kvstore.shared.routes import NAME, parse_route
 from tests.support.fixtures.docker import containers_with, document, event
 
@@ -98,9 +98,9 @@ def test_services_inherited_from_an_image_with_another_command_are_checked():
 
 
 def test_labels_without_effect_are_reported():
-    assert unknown_label_lines(
+    assert ineffective_labels(
         container({**TWO_SERVICES, "b.prot": "1", "c.check": "/"})["Config"]["Labels"]
     ) == [
-        "label kvstore.b.prot has no effect; did you mean kvstore.b.port?",
-        "label kvstore.c.check has no effect without kvstore.c.port or kvstore.c.route",
+        ("label kvstore.b.prot has no effect; did you mean kvstore.b.port?", True),
+        ("label kvstore.c.check has no effect without kvstore.c.port or kvstore.c.route", False),
     ]
