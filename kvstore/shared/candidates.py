@@ -66,7 +66,8 @@ class Candidates(NamedTuple):
             return self.stored_rules
         ready = [instance for instance in self.instances if instance.is_ready]
         # Without a ready instance, only visitors who may be served later are held.
-        return combined_rules(ready) or self.stored_rules or combined_rules(() if ready else self.instances)
+        draining = [] if ready else [instance for instance in self.instances if instance.is_serving]
+        return combined_rules(ready) or self.stored_rules or combined_rules(draining)
 
 
 def route_candidates(

@@ -10,7 +10,8 @@ ways:
 - An announcer of the same service deletes it, because no instance of the service lists the route any more.
 - An operator releases it, or the store loses it. A ready instance that lists the route then claims it again.
 
-A claim without a lease was written by an operator, and is left alone.
+A claim without a lease was written by an operator, and is left alone. The access rules that are stored beside a claim
+have no lease either (kept_rules.py).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import contextlib
 import logging
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from weakref import WeakValueDictionary
 
 from kvstore.client import Client
@@ -29,9 +30,11 @@ from kvstore.client.errors import LeaseNotFound, PermissionDenied
 from kvstore.client.recipes.own_keys import wait_event
 from kvstore.client.results import KeyValue
 from kvstore.client.threads.cancellation import race
+from kvstore.services.readiness.kept_rules import keep_rules
 from kvstore.services.readiness.retry_backoff import RetryBackoff
 from kvstore.services.readiness.stored import load, load_owners
 from kvstore.shared.instance import Instance, prefix
+from kvstore.shared.route_rules import combined_rules
 from kvstore.shared.routes import CLAIM_VALUE, MAX_ROUTES, Route, claim_key, claims_prefix, parse_route
 
 CLAIM_TTL_S = 600
@@ -84,20 +87,28 @@ class RouteClaims:
         self._service = ""  # "" while the instance is not in the store
         self._routes: list[Route] = []
         self._is_ready = False
+        self._ruling: Instance | None = None  # the instance, if it is ready and has rules or allow=all
         self._changed = asyncio.Event()
         self._foreign_routes: set[Route] = set()  # the instance's routes that another service owns
+        self._owning_claims: list[bytes] = []  # the keys of those services' claims
         self._checked_routes: list[Route] = []  # the instance's routes when _foreign_routes was determined
         self._report_at: float | None = None  # the event loop's time from which conflicts are logged
         self._logged_warnings: set[str] = set()  # warnings that are not repeated
 
     def set_instance(self, instance: Instance | None) -> None:
         """Takes the instance as the store now holds it, or None after its withdrawal."""
-        before = self._service, self._routes, self._is_ready
+        before = self._inputs()
         self._service = instance.service if instance else ""
         self._routes = [parse_route(text) for text in instance.routes] if instance else []
         self._is_ready = bool(instance and instance.is_ready)
-        if (self._service, self._routes, self._is_ready) != before:
+        has_ruling = instance is not None and bool(instance.access or instance.allows_all)
+        self._ruling = instance if has_ruling and self._is_ready else None
+        if self._inputs() != before:
             self._changed.set()
+
+    def _inputs(self) -> tuple[object, ...]:
+        ruling = self._ruling and [combined_rules([self._ruling])]
+        return self._service, self._routes, self._is_ready, ruling
 
     async def run(self) -> None:
         await self._changed.wait()
@@ -151,10 +162,24 @@ class RouteClaims:
                 await self._find_conflicts()
         await race(
             wait_event(self._client, "ANY", own_prefix, result.revision + 1, prefix=True),
+            # A service that has been given a route must no longer yield it if the store then loses the claims.
+            *(wait_event(self._client, "DELETE", key, result.revision + 1) for key in self._owning_claims),
+            self._keep_rules(result.kvs),
             self._report_conflicts(),
             self._clean_up([kv.key for kv in stored_claims.values() if kv.lease]),
             asyncio.sleep(_renewal_pause_s() if self._routes else CLAIM_TTL_S),
         )
+
+    async def _keep_rules(self, claims: Sequence[KeyValue]) -> None:
+        if self._ruling is not None:
+            try:
+                return await keep_rules(self._client, self._ruling, claims)
+            except PermissionDenied:
+                self._warn(
+                    "cannot store the access rules of the routes: this user needs write permission on the prefix of "
+                    f"each claim under {claims_prefix(self._service).decode()}; {self._remedy()}"
+                )
+        await self._changed.wait()
 
     async def _renew(self, claim: KeyValue | None) -> bool:
         """Renews a claim, and returns False if it does not exist."""
@@ -225,14 +250,17 @@ class RouteClaims:
         return await load_owners(self._client, self._routes)
 
     async def _find_conflicts(self) -> None:
+        self._owning_claims = []
         routes, self._checked_routes = self._routes, []  # A search that is canceled is repeated.
         await asyncio.sleep(SETTLE_S)
         # A route without any claim has just lost them, and its previous owner must be the first to claim it again.
+        owners = await self._owners()
         self._foreign_routes = {
             route
-            for route, owner in (await self._owners()).items()
+            for route, owner in owners.items()
             if (owner != self._service if owner else route in self._foreign_routes)
         }
+        self._owning_claims = [claim_key(owners[one], one) for one in self._foreign_routes if owners[one]]
         self._checked_routes = routes
         if not self._foreign_routes:
             self._report_at = None

@@ -1,4 +1,4 @@
-"""Follows the claims to routes, and passes on a new table whenever an owner changes.
+"""Follows the claims to routes, and passes on a new table whenever an owner or stored access rules change.
 
 A *claim* is a key that reserves a route for a service, and the service with the oldest claim is the route's *owner*
 (kvstore/shared/routes.py). An instance *lists* a route if the route is in the instance's `routes` field.
@@ -18,7 +18,8 @@ from collections.abc import Callable, Iterable, Sequence
 from kvstore.client import Client
 from kvstore.client.results import Event, KeyValue
 from kvstore.services.prefix_follower import PrefixFollower
-from kvstore.shared.routes import ROUTES_ROOT, Claim, Route, RouteTable, parse_claim
+from kvstore.shared.route_rules import RouteRules, decode_rules
+from kvstore.shared.routes import ROUTES_ROOT, Claim, Route, RouteTable, parse_claim, parse_rules_key
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +43,8 @@ class RouteFeed(PrefixFollower):
         self._pass_on = pass_on
         self._flush = flush
         self._claims: dict[bytes, Claim] = {}
+        self._rules_keys: set[bytes] = set()
+        self._changed_rules: dict[tuple[str, Route], RouteRules | None] = {}  # not yet in the table
         self._claimants: dict[Route, list[Claim]] = {}
         self._losers: dict[Route, list[str]] = {}  # the conflicts that were logged
         # Lost claims by service and route, with the timers that drop them.
@@ -50,7 +53,8 @@ class RouteFeed(PrefixFollower):
         self._has_passed_on = False
 
     def load(self, kvs: Sequence[KeyValue], revision: int) -> None:
-        self._update(self._store((dict.fromkeys(self._claims) | {kv.key: kv for kv in kvs}).items()))
+        known = dict.fromkeys([*self._claims, *self._rules_keys])
+        self._update(self._store((known | {kv.key: kv for kv in kvs}).items()))
 
     def apply(self, events: Sequence[Event], revision: int) -> None:
         routes = self._store((event.kv.key, event.kv if event.type == "PUT" else None) for event in events)
@@ -72,6 +76,10 @@ class RouteFeed(PrefixFollower):
         """Takes keys with their entries, or with None if they are gone. Returns the affected routes."""
         routes = []
         for key, kv in entries:
+            if subject := parse_rules_key(key):
+                (self._rules_keys.discard if kv is None else self._rules_keys.add)(key)
+                self._changed_rules[subject] = None if kv is None else decode_rules(kv.value)
+                continue
             if (old := self._claims.get(key)) is not None:
                 if kv is not None and (old.revision, old.is_announced) == (kv.create_revision, kv.lease != 0):
                     continue
@@ -104,7 +112,9 @@ class RouteFeed(PrefixFollower):
                 changes[route] = owner
             if is_announced:
                 announced.add(route)
-        if self._has_passed_on and not changes:
+        if self._changed_rules:
+            self._table, self._changed_rules = self._table.with_rules(self._changed_rules), {}
+        elif self._has_passed_on and not changes:
             return
         self._table = self._table.with_owners(changes, announced)
         # If passing the table on raises an exception, the next list repeats it.

@@ -17,7 +17,7 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -25,6 +25,7 @@ from typing import Any
 
 from kvstore.services.routing.directory import Directory, DirectoryUpdate
 from kvstore.shared import disk_sync, instance
+from kvstore.shared.route_rules import decode_rules, encode_rules
 from kvstore.shared.routes import Claim, RouteTable, parse_route
 from kvstore.shared.system.durable import write_file
 from kvstore.shared.system.local_instances import WITHDRAWN
@@ -221,6 +222,8 @@ class SavedDirectory:
         changes = current.routes.changes_since(saved.routes)
         routes = {str(route): owner or None for route, _, owner in changes}
         announced = {str(route): current.routes.is_announced(route) or None for route, _, _ in changes}
+        services = current.routes.services_with_other_rules(saved.routes)
+        rules = dict.fromkeys(_saved_rules(saved.routes, services)) | _saved_rules(current.routes, services)
         saved.routes = current.routes
         instances: dict[str, str | None] = {}
         for service in self._unsaved_services:
@@ -229,7 +232,7 @@ class SavedDirectory:
             if weighted:
                 saved.services[service] = weighted
         self._unsaved_services.clear()
-        return {"routes": routes, "announced": announced, "instances": instances}
+        return {"routes": routes, "announced": announced, "rules": rules, "instances": instances}
 
     @staticmethod
     def _dump(snapshot: tuple[RouteTable, list[instance.Instance]]) -> dict[str, Any]:
@@ -238,6 +241,7 @@ class SavedDirectory:
             "boot": _boot_id(),
             "routes": {str(route): owner for route, owner in routes.items()},
             "announced": {str(route): True for route, _ in routes.items() if routes.is_announced(route)},
+            "rules": _saved_rules(routes, routes.stored_rules),
             "instances": {current.key.decode(): instance.encode(current).decode() for current in instances},
         }
 
@@ -256,12 +260,28 @@ class SavedDirectory:
             Claim(owner, parse_route(route), 0, route in announced)
             for route, owner in saved["routes"].items()
         )
+        rules = {}
+        for name, value in saved.get(
+            "rules", {}
+        ).items():  # Version 0.9.0 neither writes nor reads this field.
+            service, _, route = name.partition("/")
+            rules[service, parse_route(route)] = decode_rules(value.encode())
+        routes = routes.with_rules(rules)
         self._restored_services = set(services)
         self._restored, self._restored_instances = Directory({**services}, routes), services
         self._pass_on(self._restored, set(services))
         log.warning(
             "the store has not responded; using the %d saved routes until it does", len(saved["routes"])
         )
+
+
+def _saved_rules(routes: RouteTable, services: Iterable[str]) -> dict[str, str]:
+    """Returns the stored access rules of these services, by SERVICE/ROUTE."""
+    return {
+        f"{service}/{route}": encode_rules(rules).decode()
+        for service in services
+        for route, rules in routes.stored_rules.get(service, {}).items()
+    }
 
 
 def _instance_patch(

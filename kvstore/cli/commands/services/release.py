@@ -19,7 +19,7 @@ from kvstore.services.readiness.route_claims import YIELD_S
 from kvstore.services.readiness.stored import load
 from kvstore.shared.candidates import route_candidates
 from kvstore.shared.instance import prefix
-from kvstore.shared.routes import NAME, Route, claim_key, parse_route, read_table
+from kvstore.shared.routes import NAME, Route, claim_key, parse_route, read_table, rules_key
 
 
 @click.command(
@@ -36,10 +36,11 @@ from kvstore.shared.routes import NAME, Route, claim_key, parse_route, read_tabl
 )
 @click.pass_obj
 def release(settings: Settings, route: Route, target: str) -> None:
-    """Delete the claim of the service that owns ROUTE.
+    """Delete the claim of the service that owns ROUTE, and the access rules that the store keeps for it.
 
     The competing service with the oldest claim, or the one named by --to, becomes the owner immediately. If instances
-    of the previous owner still list the route, they claim it again, behind all competing services.
+    of the previous owner still list the route, they claim it again, behind all competing services. The route is
+    public afterward, unless its ready instances have access rules.
     """
     if target and not NAME.fullmatch(target):
         raise click.BadParameter(f"{target!r} is not the name of a service", param_hint="'--to'")
@@ -49,10 +50,13 @@ def release(settings: Settings, route: Route, target: str) -> None:
             await _wait_for_claim(client, route, target)
         claims = await read_claims(client)
         table = read_table(claims.values())[0]
+        private_services = [name for name, rules in table.stored_rules.items() if str(route) in rules]
         if (owner := table.owners.get(route)) is None:
-            raise CommandFailed(
-                f"no service claims the route {route}; kvctl services routes lists the routes"
-            )
+            if target or not private_services:
+                raise CommandFailed(
+                    f"no service claims the route {route}; kvctl services routes lists the routes"
+                )
+            return await _delete(client, route, [], [], private_services)
         if owner == target:
             click.echo(f"{route}: already owned by {owner}")
             return
@@ -67,16 +71,10 @@ def release(settings: Settings, route: Route, target: str) -> None:
             owner_lists_route = any(
                 str(route) in instance.routes for _, instance in (await load(client, prefix(owner)))[0]
             )
-        try:
-            guards = [Compare.create_revision(key) == claims[key].create_revision for key in guarded_keys]
-            result = await client.txn(guards, [Op.delete(key) for key in keys])
-        except PermissionDenied:
-            needed = " and ".join(key.decode() for key in keys)
-            raise CommandFailed(f"cannot release {route}: this user may not write {needed}") from None
-        if not result.succeeded:
-            raise CommandFailed(
-                f"the claims to {route} have just changed, so nothing was released; check kvctl services routes"
-            )
+        guards = [Compare.create_revision(key) == claims[key].create_revision for key in guarded_keys]
+        await _delete(
+            client, route, guards, keys, [one for one in releasing_services if one in private_services]
+        )
         click.echo(f"{route}: released by {', '.join(releasing_services)}")
         successor = next(iter(claimants[len(releasing_services) :]), None)
         click.echo(f"{route}: now owned by {successor}" if successor else f"{route}: no service owns it now")
@@ -86,6 +84,24 @@ def release(settings: Settings, route: Route, target: str) -> None:
             )
 
     with_client(settings, release_route)
+
+
+async def _delete(
+    client: aio.Client, route: Route, guards: list[Compare], claims: list[bytes], private_services: list[str]
+) -> None:
+    """Deletes these claims, and the route's stored rules in these services. Raises CommandFailed."""
+    keys = [*claims, *(rules_key(service, route) for service in private_services)]
+    try:
+        result = await client.txn(guards, [Op.delete(key) for key in keys])
+    except PermissionDenied:
+        needed = " and ".join(key.decode() for key in keys)
+        raise CommandFailed(f"cannot release {route}: this user may not write {needed}") from None
+    if not result.succeeded:
+        raise CommandFailed(
+            f"the claims to {route} have just changed, so nothing was released; check kvctl services routes"
+        )
+    if private_services:
+        click.echo(f"{route}: deleted the stored access rules of {', '.join(private_services)}")
 
 
 async def _wait_for_claim(client: aio.Client, route: Route, service: str) -> None:

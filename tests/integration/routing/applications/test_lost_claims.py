@@ -49,3 +49,23 @@ async def test_a_competitor_yields_wherever_the_loss_falls_in_a_renewal(env, mon
         finally:
             await stop(task)
             await operator.delete(ROUTES_ROOT, prefix=True)
+
+
+async def test_a_service_that_was_given_the_route_does_not_yield_it(env, monkeypatch, caplog):
+    for name, seconds in {"RENEW_S": 3600.0, "SETTLE_S": 0.0, "CONFLICT_S": 0.0, "YIELD_S": 3600.0}.items():
+        monkeypatch.setattr(route_claims, name, seconds)
+    old_key, new_key = (claim_key(service, parse_route(ROUTE)) for service in ("owner", env.service))
+    async with Client(env.endpoint) as client:
+        await client.put(old_key, CLAIM_VALUE)
+        successor = RouteClaims(client)
+        successor.set_instance(Instance(env.service, "i0", "127.0.0.1:1", routes=(ROUTE,)))
+        task = asyncio.create_task(successor.run())
+        try:
+            await until(lambda: "belongs to the service owner" in caplog.text)
+            await client.delete(old_key)
+            await until(lambda: not successor._foreign_routes)
+            await client.delete(ROUTES_ROOT, prefix=True)
+            await until(lambda: client.value(new_key))
+        finally:
+            await stop(task)
+            await client.delete(ROUTES_ROOT, prefix=True)
