@@ -76,11 +76,23 @@ groups:
         annotations: { summary: "a certificate in {{ $labels.file }} on {{ $labels.instance }} expired {{ $value | humanizeDuration }} ago" }
       # The built-in proxies report the metrics of the next four alerts. A single failed request stays in the window
       # for 5 minutes, so the shorter window requires the failures to continue.
+      # Long polls end as abandoned requests, so those count only if they are most of a site's requests.
       - alert: KvstoreSiteRequestsFail
         expr: |
-          sum by (job, service) (rate(kvstore_route_failed_requests_total{service!=""}[5m]))
-            / sum by (job, service) (rate(kvstore_route_responses_total[5m])) > 0.05
-          and sum by (job, service) (rate(kvstore_route_failed_requests_total[3m])) > 0
+          (
+            sum by (job, service) (
+              rate(kvstore_route_failed_requests_total{service!=""}[5m]) - rate(kvstore_route_abandoned_requests_total[5m])
+              or rate(kvstore_route_failed_requests_total{service!=""}[5m])
+            ) / sum by (job, service) (rate(kvstore_route_responses_total[5m])) > 0.05
+            and sum by (job, service) (
+              rate(kvstore_route_failed_requests_total[3m]) - rate(kvstore_route_abandoned_requests_total[3m])
+              or rate(kvstore_route_failed_requests_total[3m])
+            ) > 0
+          ) or (
+            sum by (job, service) (rate(kvstore_route_abandoned_requests_total{service!=""}[5m]))
+              / sum by (job, service) (rate(kvstore_route_responses_total[5m])) > 0.5
+            and sum by (job, service) (rate(kvstore_route_abandoned_requests_total[3m])) > 0
+          )
         for: 4m
         labels: { severity: critical }
         annotations: { summary: "{{ $value | humanizePercentage }} of the requests for {{ $labels.service }} fail; see kvctl status" }

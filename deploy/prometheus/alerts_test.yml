@@ -292,6 +292,27 @@ tests:
           - exp_labels: { severity: warning, job: kvstore, instance: a }
             exp_annotations: { summary: "a runs without the cluster's archive setting" }
 
+  - name: abandoned requests alert only if they are most of a site's requests
+    interval: 1m
+    input_series:
+      - { series: 'kvstore_route_responses_total{job="proxies", instance="a", service="chat", class="2xx"}', values: "0+100x20" }
+      - { series: 'kvstore_route_failed_requests_total{job="proxies", instance="a", service="chat"}', values: "0+40x20" }
+      - { series: 'kvstore_route_abandoned_requests_total{job="proxies", instance="a", service="chat"}', values: "0+40x20" }
+      - { series: 'kvstore_route_responses_total{job="proxies", instance="a", service="hung", class="aborted"}', values: "0+100x20" }
+      - { series: 'kvstore_route_failed_requests_total{job="proxies", instance="a", service="hung"}', values: "0+90x20" }
+      - { series: 'kvstore_route_abandoned_requests_total{job="proxies", instance="a", service="hung"}', values: "0+90x20" }
+      - { series: 'kvstore_route_responses_total{job="proxies", instance="a", service="mixed", class="2xx"}', values: "0+100x20" }
+      - { series: 'kvstore_route_failed_requests_total{job="proxies", instance="a", service="mixed"}', values: "0+30x20" }
+      - { series: 'kvstore_route_abandoned_requests_total{job="proxies", instance="a", service="mixed"}', values: "0+20x20" }
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: KvstoreSiteRequestsFail
+        exp_alerts:
+          - exp_labels: { severity: critical, job: proxies, service: hung }
+            exp_annotations: { summary: "90% of the requests for hung fail; see kvctl status" }
+          - exp_labels: { severity: critical, job: proxies, service: mixed }
+            exp_annotations: { summary: "10% of the requests for mixed fail; see kvctl status" }
+
   - name: the requests of a site fail, but a single failure or a low ratio raises nothing
     interval: 1m
     input_series:

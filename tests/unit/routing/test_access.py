@@ -1,6 +1,7 @@
 """Which address a request has, and which requests the access rules admit."""
 
 import base64
+import itertools
 from types import SimpleNamespace
 
 import pytest
@@ -11,7 +12,9 @@ from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.exchange import Exchange
 from kvstore.services.routing.builtin.headers import Peer, TrustedProxies, is_secure
 from kvstore.services.routing.builtin.messages import Request
-from kvstore.shared.access import Access, password_entry
+from kvstore.shared.access import Access, allow_problem, password_entry, plain_spelling
+from kvstore.shared.instance import Instance
+from kvstore.shared.route_rules import combined_rules
 from kvstore.shared.routes import parse_route
 
 OWN, GATEWAY, PROXY, OFFICE = "10.0.2.100", "10.0.2.2", "10.0.0.9", "10.1.0.5"
@@ -44,7 +47,7 @@ def new_request(headers, local=OWN):
 
 def status(ip, access, headers=(), *, route="a.example", scheme=b"http", plain_http=False, local=OWN):
     exchange = Exchange(new_request(dict(headers), local), Peer(ip, scheme, ip in TRUSTED), 1.0, lambda: True)
-    rules = [(access, plain_http)] if access else []
+    rules = combined_rules([Instance("web", "a", "", access=access, plain_http=plain_http)])
     return exchange.status if refuse(exchange, parse_route(route), rules, TRUSTED) else 200
 
 
@@ -77,6 +80,27 @@ async def test_a_container_that_joins_another_network_knows_its_new_gateway(tmp_
 )
 async def test_the_last_untrusted_hop_counts(ip, headers, expected):
     assert status(ip, Access(("10.0.0.0/8",)), headers) == expected
+
+
+SPELLINGS = [
+    [OFFICE, f"{OFFICE}:4711", f"::ffff:{OFFICE}", f"[::ffff:{OFFICE}]", "[::FFFF:a01:5]:4711"],
+    ["2001:db8::5", "[2001:db8::5]", "[2001:DB8:0::5]:4711"],
+]
+
+
+@pytest.mark.parametrize("spellings", SPELLINGS)
+async def test_an_address_means_the_same_in_every_spelling(spellings):
+    for entry, hop in itertools.product(spellings, repeat=2):
+        assert not allow_problem((plain_spelling(entry),)) and hop in TrustedProxies([entry])
+        for listed in (entry, plain_spelling(entry)):
+            assert status(PROXY, Access((listed,)), {"x-forwarded-for": f"{hop}, {PROXY}:80"}) == 200
+            assert status(PROXY, Access((listed,)), {"x-forwarded-for": f"{hop}, 192.0.2.1:80"}) == 403
+
+
+async def test_a_mapped_network_is_its_ipv4_network():
+    assert plain_spelling("::ffff:10.1.0.0/112") == "10.1.0.0/16"
+    assert [status(ip, Access(("::ffff:10.1.0.0/112",))) for ip in (OFFICE, "10.2.0.5")] == [200, 403]
+    assert all(allow_problem((plain_spelling(one),)) for one in ("[]", "10.1.0.5:", "[::1", "10.1.0.5/8"))
 
 
 async def test_a_localhost_route_is_local_unless_it_has_a_list():

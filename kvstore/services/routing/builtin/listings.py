@@ -1,16 +1,17 @@
-"""Caches the candidates (shared/candidates.py) of a service's routes, and keeps the state of each route. Pure."""
+"""Caches the candidates and access rules (shared/candidates.py) of a service's routes, and keeps their states. Pure."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from kvstore.services.routing.builtin.balance import LoadBalancer, Rotation, difference
 from kvstore.services.routing.builtin.holding.listed import EVERY_ROUTE, ListedRoutes, Phase, RouteState
 from kvstore.services.routing.builtin.route_options import RouteOptions
 from kvstore.services.routing.builtin.upstreams import Upstream
-from kvstore.shared.candidates import Candidates, candidates, covering_routes
+from kvstore.shared.candidates import Candidates, candidates, covering_routes, with_stored_rules
 from kvstore.shared.instance import Instance
+from kvstore.shared.route_rules import RouteRules, combined_rules
 from kvstore.shared.routes import Route
 from kvstore.shared.shares import TrafficSplit
 
@@ -33,6 +34,17 @@ class Audience:
         self.rotation = rotation
         has_options = may_have_options and any(instance.has_route_options for instance in chosen.instances)
         self.options = RouteOptions(service, chosen.instances, route) if has_options else None
+
+
+class Gate:
+    """The access rules of a route, which are None if it is public, and the rules of its private standbys by ID."""
+
+    def __init__(self, chosen: Candidates) -> None:
+        self.rules = chosen.rules
+        self.standbys: dict[str, RouteRules] = {}
+        for instance in chosen.instances:
+            if instance.id in chosen.standby_ids and (own := combined_rules([instance])) is not None:
+                self.standbys[instance.id] = own
 
 
 class Listings:
@@ -59,6 +71,25 @@ class Listings:
         self._rotations: dict[str, Rotation[Upstream]] = {}
         self._has_warned = False
         self._option_count = 0  # of the instances that have route options
+        self._private_count = 0  # of the instances that have access rules
+        self._stored_rules: Mapping[str, RouteRules] = {}
+        self._gates: dict[str, Gate] = {}  # by route; computed on demand
+        self.has_rules = False  # If it is False, every route is public.
+
+    def set_stored_rules(self, stored: Mapping[str, RouteRules]) -> None:
+        """Takes the rules that the store keeps for the service, by route. Also call it if a route changes its kind."""
+        self._stored_rules, self._gates = stored, {}
+        self.has_rules = self._private_count > 0 or len(stored) > 0
+
+    def gate(self, route: Route | None) -> Gate:
+        """Returns the access rules that a route has now."""
+        name = "" if route is None else route.host + route.path
+        gate = self._gates.get(name)
+        if gate is None:
+            chosen = self.audience(route).candidates
+            gate = Gate(chosen if route is None else with_stored_rules(chosen, route, self._stored_rules))
+            self._gates[name] = gate
+        return gate
 
     def update(self, instances: Sequence[Instance], split: TrafficSplit | None, now: float) -> list[Upstream]:
         """Replaces the instances, also in the balancer. Returns the upstreams that are no longer used."""
@@ -66,6 +97,9 @@ class Listings:
         self.routes.update(removed, added, split, now)
         self._option_count += len([one for one in added if one.has_route_options])
         self._option_count -= len([one for one in removed if one.has_route_options])
+        self._private_count += len([one for one in added if one.access is not None])
+        self._private_count -= len([one for one in removed if one.access is not None])
+        self.set_stored_rules(self._stored_rules)
         self._instances, self._split, self._audiences = list(instances), split, {}
         everyone = candidates(None, instances, split)
         self._everyone = Audience(self._service, everyone, self._balancer.rotation, self._option_count > 0)

@@ -3,13 +3,15 @@
 import asyncio
 import random
 import socket
+import struct
 import time
 from collections import Counter
 
 import pytest
 from aiohttp import web
 
-from kvstore.services.routing.builtin.responses import RECENT_S, Responses
+from kvstore.services.routing.builtin import proxy
+from kvstore.services.routing.builtin.responses import ABANDONED_CAUSE, RECENT_S, Responses
 from kvstore.services.routing.builtin.startup.details import recent_responses, unusable_instances
 from kvstore.services.routing.builtin.status import ProxyMetrics
 from kvstore.services.routing.builtin.upstreams import Timeouts
@@ -74,6 +76,81 @@ async def test_an_error_of_the_application_leaves_its_instance_usable():
         assert unusable_instances(local.proxy) == {}
 
 
+EVENTS = b"Content-Type: text/event-stream\r\n"
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        b"Content-Length: 500000\r\n\r\nbegun",
+        b"Transfer-Encoding: chunked\r\n\r\n5\r\nbegun\r\n",
+        EVENTS + b"Transfer-Encoding: chunked\r\n\r\n5\r\nbegun\r\n",
+    ],
+)
+@pytest.mark.parametrize("ending", ["crash", "deployment", "visitor"])
+async def test_a_response_that_breaks_off_has_failed(monkeypatch, rest, ending):
+    monkeypatch.setattr(proxy, "PATIENCE_S", 0)
+    is_over = asyncio.Event()
+
+    async def begin(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\n" + rest)
+        await is_over.wait()
+
+    async with local_proxy(begin) as local:
+        reader, writer = await local.connect()
+        writer.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+        await reader.readuntil(b"begun")
+        if ending == "deployment":
+            local.drain("a")
+        if ending == "visitor":
+            reset(writer)
+        else:
+            is_over.set()
+        _, failed, cause = (await until(lambda: recent_responses(local.proxy, time.monotonic())))["web"]
+        has_failed = ending == "crash" or (ending == "deployment" and EVENTS not in rest)
+        assert failed == has_failed == ("broke off" in cause)
+        is_over.set()
+        writer.close()
+
+
+def reset(writer):
+    writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    writer.close()
+
+
+@pytest.mark.parametrize(
+    ("patience_s", "rest", "expected"),
+    [(0, b"\r\n", 1), (3600, b"\r\n", 0), (0, b"Content-Length: 500000\r\n\r\nupload", 0)],
+)
+async def test_a_visitor_who_gives_up_counts_only_after_waiting(monkeypatch, patience_s, rest, expected):
+    monkeypatch.setattr(proxy, "PATIENCE_S", patience_s)
+    has_arrived = asyncio.Event()
+
+    async def hang(reader, _):
+        await reader.readuntil(b"\r\n\r\n")
+        has_arrived.set()
+        await reader.read()
+
+    async with local_proxy(hang) as local:
+        _, writer = await local.connect()
+        writer.write(b"POST / HTTP/1.1\r\nHost: a\r\n" + rest)
+        await has_arrived.wait()
+        reset(writer)
+        counts = await until(lambda: recent_responses(local.proxy, time.monotonic()))
+        assert counts == {"web": (1, expected, ABANDONED_CAUSE * expected)}
+        assert sum(samples(local, "abandoned_requests_total").values()) == expected
+
+
+def test_long_polls_do_not_hide_the_cause_of_a_recent_failure():
+    responses = Responses()
+    responses.mark_failed("cannot connect", 0.0)
+    responses.mark_abandoned(RECENT_S - 1)
+    assert responses.cause == "cannot connect"
+    responses.mark_abandoned(RECENT_S + 1)
+    assert responses.cause == ABANDONED_CAUSE
+
+
 @pytest.mark.slow
 async def test_an_unreachable_instance_is_reported_until_it_accepts_even_without_requests():
     with busy_server() as (server, address):
@@ -96,7 +173,7 @@ def test_the_recent_counts_cover_the_last_five_minutes():
         now += rng.choice([0.1, 0.1, 3.0, 12.0, 12.0, 400.0 * (rng.random() < 0.05)])
         responses.add(2, 0.01, now)
         if has_failed := rng.random() < 0.3:
-            responses.mark_failed("cause")
+            responses.mark_failed("cause", now)
         history.append((now, has_failed))
         asked_at = now + rng.choice([0.0, 200.0])
         count, failed = responses.recent(asked_at)

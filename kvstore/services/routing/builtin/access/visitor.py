@@ -12,12 +12,13 @@ The forwarders are:
 from __future__ import annotations
 
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import Final
 
 from kvstore.services.routing.builtin.access.gateways import default_gateways
 from kvstore.services.routing.builtin.headers import Peer, TrustedProxies
 from kvstore.services.routing.builtin.messages import Request, text
+from kvstore.shared.addresses import parse_ip, parse_network
 
 _FORWARDING_HEADERS: Final = (b"x-forwarded-for", b"forwarded", b"x-real-ip")
 
@@ -66,13 +67,9 @@ def visitor_of(request: Request, peer: Peer, trusted: TrustedProxies) -> Visitor
 
 @lru_cache(maxsize=1024)
 def _address(ip: str) -> IPv4Address | IPv6Address | None:
-    try:
-        address = ip_address(ip.partition("%")[0])
-    except ValueError:
-        return None
-    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
+    return parse_ip(ip)
 
 
 @lru_cache(maxsize=1024)
 def _networks(entries: tuple[str, ...]) -> list[IPv4Network | IPv6Network]:
-    return [ip_network(entry) for entry in entries]
+    return [parse_network(entry) for entry in entries]
