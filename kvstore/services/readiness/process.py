@@ -54,6 +54,7 @@ class Child:
         self.group = ProcessGroup(popen.pid)
         self.exited = exited  # exit status, or 128 + N after signal N
         self.on_stopped: Callable[[int], None] = lambda number: None  # called with the signal that paused it
+        self.has_had_terminal = False  # whether Ctrl-C may have reached it directly
 
     def signal(self, number: int) -> None:
         """Sends a signal to the command, but not to its children."""

@@ -77,6 +77,13 @@ class Shutdown:
 
         child.exited.add_done_callback(exited)
 
+    @property
+    def is_certain_crash(self) -> bool:
+        """Whether the command has crashed, and no user can have stopped it. Many programs exit with status 1 on a stop
+        signal, which may reach them before it reaches this process, or through their terminal."""
+        has_had_terminal = self._child is not None and self._child.has_had_terminal
+        return self.has_command_crashed and self.signal is None and not has_had_terminal
+
     def reset(self) -> None:
         """Clears the reason, because the command has survived the stop signal or is started again."""
         self.reason = asyncio.get_running_loop().create_future()

@@ -69,6 +69,7 @@ class Terminal:
         if not child.exited.done():
             if self._foreground_group() == os.getpgrp():
                 self._set_foreground_group(child.pid)
+                child.has_had_terminal = True
             child.signal_group(signal.SIGCONT)  # SIGTTIN and SIGTTOU stop the whole process group
 
     def _take_back(self, child: Child) -> None:
