@@ -23,7 +23,11 @@ def part_entry(part: Part, facts: Facts) -> Entry:
 
 def cluster_problems(facts: Facts) -> list[str]:
     lagging = [member for member in facts.members_behind if not member.needs_snapshot]
-    return [*_alarm_problems(facts), *map(_describe_lag, lagging)]
+    down = [
+        f"the member at {endpoint} is down ({error}); start it, or remove it from the endpoints"
+        for endpoint, error in facts.down_endpoints.items()
+    ]
+    return [*_alarm_problems(facts), *down, *map(_describe_lag, lagging)]
 
 
 def cluster_warnings(facts: Facts) -> list[str]:

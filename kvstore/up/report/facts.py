@@ -10,6 +10,7 @@ from typing import Any, Self
 
 from kvstore.pb.etcdserverpb_pb2 import KvstoreMemberBehind
 from kvstore.services.certificates.records import Records
+from kvstore.shared.crash_notes import Crash
 from kvstore.shared.instance import Instance
 from kvstore.shared.part_details import AnnouncerDetails, ProxyDetails
 from kvstore.shared.routes import InvalidRoute, Route, RouteTable, parse_route
@@ -42,12 +43,20 @@ class Facts:
     routes: RouteTable | None = None
     instances: list[Instance] = field(default_factory=list)
     splits: dict[str, TrafficSplit] = field(default_factory=dict)  # by service
+    crashes: dict[bytes, Crash] = field(default_factory=dict)  # by the key of the claim that has the note
+    boot: str = ""  # Guard.boot of this host
+    stale_keys: set[bytes] = field(
+        default_factory=set
+    )  # of the instances whose address this host must not use
     unreadable_services: set[str] = field(default_factory=set)
     certificates: Records | None = None
     is_outdated: bool = False  # whether the store has failed to confirm that the data above is current
     alarms: set[str] = field(default_factory=set)  # the kinds of the active ones
     held_count: int = 0  # the instances that the store keeps beyond their TTL
     members_behind: Sequence[KvstoreMemberBehind] = ()
+    down_endpoints: dict[str, str] = field(
+        default_factory=dict
+    )  # those that the user has named, with the error
     absent_hosts: Sequence[str] = ()
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)

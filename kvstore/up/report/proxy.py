@@ -6,17 +6,42 @@ from collections.abc import Mapping
 from itertools import chain
 
 from kvstore.services.routing.builtin.responses import RECENT_S
-from kvstore.shared.instance import Instance
+from kvstore.shared.instance import Instance, is_only_for_other_host
 from kvstore.shared.part_details import RecentResponses
 from kvstore.shared.routes import Route, RouteTable
+from kvstore.up.decisions import PROXY
 from kvstore.up.report.entries import NOT_SERVED, REMOVED, SERVED, Entry, Problem, Traffic
 from kvstore.up.report.facts import Facts, valid_routes
+
+
+def left_out_ids(instances: list[Instance], facts: Facts) -> set[str]:
+    """Returns the usable instances that this host's proxy ignores, as services/routing/view.py does."""
+    if facts.part(PROXY) is None:
+        return set()
+    return {one.id for one in instances if one.is_usable and is_only_for_other_host(one, facts.boot)}
+
+
+def add_left_out(site: Entry, left_out: list[Instance], facts: Facts) -> None:
+    """Adds the instances of left_out_ids(). They are no problem while this host has another one, because each host may
+    serve its own copy of a site."""
+    for instance in left_out:
+        if site.shares:
+            site.summary += f", {facts.name_of(instance)} (only on its host)"
+        else:
+            is_random = instance.guard is not None and instance.guard.random_port
+            cause = (
+                "a port that another host's engine chose at random; publish a range of ports"
+                if is_random
+                else "a loopback address of another host; announce an address that this host can reach"
+            )
+            text = f"the proxy of this host cannot use {instance.address}, {cause}, or start an instance here"
+            site.problems.append(Problem(text, facts.name_of(instance)))
 
 
 def add_unusable(site: Entry, ready: list[Instance], facts: Facts) -> None:
     """Adds the ready instances that the built-in proxy cannot reach, that lead back to it, or whose protocol it does
     not speak."""
-    unusable_count = 0
+    unusable_count, stale = 0, []
     for instance in ready:
         mismatch = (
             f"its protocol is {instance.protocol}, but the built-in proxy uses only plain HTTP/1.1 toward instances; "
@@ -26,10 +51,19 @@ def add_unusable(site: Entry, ready: list[Instance], facts: Facts) -> None:
         if problem:
             site.problems.append(Problem(problem, facts.name_of(instance)))
             unusable_count += 1
+        elif instance.key in facts.stale_keys:
+            stale.append(instance)
         elif instance.is_http2:  # Many HTTP/2 servers accept HTTP/1.1 too.
             site.warnings.append(f"{facts.name_of(instance)}: {mismatch}")
-    if ready and unusable_count == len(ready):
+    if ready and unusable_count + len(stale) == len(ready):
         site.state = NOT_SERVED
+        # While another instance serves, a stale address is normal: it may be a container of another host.
+        for instance in stale:
+            text = (
+                f"the proxy of this host does not use {instance.address}, because that address does not lead to the "
+                "instance from here; announce an address that this host can reach, or restart the instance"
+            )
+            site.problems.append(Problem(text, facts.name_of(instance)))
 
 
 def add_traffic(

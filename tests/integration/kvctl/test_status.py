@@ -7,12 +7,15 @@ import os
 import shutil
 import signal
 import socket
+from dataclasses import replace
 
 import aiohttp
 import pytest
 
 from kvstore.cli.commands.status.console_server import COOKIE, ConsoleServer
-from kvstore.shared.instance import Instance, State, encode
+from kvstore.shared.instance import Guard, Instance, State, encode
+from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
+from kvstore.shared.system.address_guard import own_guard
 from kvstore.up.directory import HostDirectory
 from kvstore.up.unmanaged.certificates import Certificates
 from tests.integration.console.browser import chromium
@@ -85,6 +88,27 @@ def test_a_hung_source_does_not_hide_the_other(host):
     with stalled(host.supervisor.pid):
         states, problems, _ = status(**host.variables)
     assert states == {"shop.example": "served"} and "`kvctl up` does not respond" in problems
+
+
+@pytest.mark.parametrize(
+    ("guard", "text"),
+    [
+        (Guard("another-host", host_only=True), "a loopback address of another host"),
+        (replace(own_guard(), interface="absent"), "does not lead to the instance"),
+    ],
+)
+def test_a_site_whose_only_instance_the_proxy_cannot_use_is_not_served(host, guard, text):
+    instance = replace(BLOG, state=State.READY, answer="", guard=guard)
+    keys = {instance.key: encode(instance), claim_key("blog", parse_route("blog.example")): CLAIM_VALUE}
+    try:
+        for key, value in keys.items():
+            assert host.kvctl("put", key.decode(), value.decode())[0] == 0
+        code, out, _ = host.kvctl("status", "-w", "json")
+    finally:
+        for key in keys:
+            host.kvctl("del", key.decode())
+    blog, shop = json.loads(out)["sites"]
+    assert (code, blog["state"], shop["state"]) == (1, "not served", "served") and text in blog["problems"][0]
 
 
 def test_a_stopped_host_without_the_identity_of_root(host, tmp_path):

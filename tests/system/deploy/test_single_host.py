@@ -191,7 +191,7 @@ def check_the_status_shows_a_crashing_service_file(host):
 def check_a_crashed_unit_is_deregistered(host):
     host.check_output("kill -KILL $(cat /proc/$(systemctl show -P MainPID api)/task/*/children)")
     host.wait(lambda: "api.service" in host.check_output("systemctl --failed"))
-    host.wait_status(0, r"api\.example\S* removed")
+    host.wait_status(1, r"api\.example\S* not served")
     host.check_output("systemctl start api")
     host.wait_served()
 
