@@ -13,8 +13,8 @@ from kvstore.shared.access import Access
 from kvstore.shared.instance import Instance, encode
 from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route, rules_key
 from kvstore.shared.shares import TrafficSplit, encode_share, share_key
-from tests.integration.routing.private.test_commands import kvctl
 from tests.integration.routing.private.visits import ENTRIES, GUEST, OFFICE, OUTSIDE, TEAM, request, visit
+from tests.integration.routing.switching.site import outcome
 from tools.launcher.waiting import until
 
 STORES = ("kvstore",)
@@ -115,7 +115,7 @@ async def test_the_rules_outlast_their_instance_and_the_claim_until_the_route_is
     await env.announce("forgetful", f"--route={SITE}", "--route=www.example")
     await until(lambda: gets(200, 200, host="www.example"))
     await until(lambda: gets(200, 403))
-    code, output = await kvctl(env, "services", "release", SITE)
+    code, output = await release(env)
     assert code == 0 and "deleted the stored access rules" in output
     await until(lambda: gets(200, 200))
 
@@ -125,8 +125,12 @@ async def test_a_route_without_a_claim_can_be_released(env, replicas):
     await replicas.settle_on(OLD)
     await replicas.stop("v1")
     await replicas.client.delete(claim_key(env.service, ROUTE))
-    assert [(await kvctl(env, "services", "release", SITE))[0] for _ in range(2)] == [0, 1]
+    assert [(await release(env))[0] for _ in range(2)] == [0, 1]
     assert not await is_stored(replicas.client, env.service)
+
+
+async def release(env):
+    return await outcome(await env.kvctl("release", "services", "release", SITE))
 
 
 async def is_stored(client, service):
