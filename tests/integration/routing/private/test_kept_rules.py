@@ -112,12 +112,13 @@ async def test_the_rules_outlast_their_instance_and_the_claim_until_the_route_is
     await until(lambda: is_stored(client, env.service))
     await private.stop()
     await client.delete(claim_key(env.service, ROUTE))
-    await env.announce("forgetful", f"--route={SITE}", "--route=www.example")
+    forgetful = await env.announce("forgetful", f"--route={SITE}", "--route=www.example")
     await until(lambda: gets(200, 200, host="www.example"))
     await until(lambda: gets(200, 403))
     code, output = await release(env)
     assert code == 0 and "deleted the stored access rules" in output
     await until(lambda: gets(200, 200))
+    await forgetful.stop()  # Otherwise it would claim the route again after the fixture has deleted the claims.
 
 
 async def test_a_route_without_a_claim_can_be_released(env, replicas):
