@@ -74,8 +74,14 @@ class ChildProcess:
             return _failure(self.popen.wait(), "")
 
     async def __aenter__(self) -> ChildProcess:
-        self.output = await self._reader(self.popen.stdout)
-        self._errors = await self._reader(self.popen.stderr)
+        try:
+            self.output = await self._reader(self.popen.stdout)
+            self._errors = await self._reader(self.popen.stderr)
+        except BaseException:  # The task may be canceled before the block begins.
+            await self.__aexit__()
+            if self.popen.stderr is not None:
+                self.popen.stderr.close()
+            raise
         return self
 
     async def __aexit__(self, *exception: object) -> None:

@@ -97,9 +97,13 @@ class SyncBackend:
     ) -> None:
         """`is_whole` skips the check of a database that is known to be intact."""
         self._env = open_environment(path, map_bytes=options.map_bytes, sync=options.sync)
-        self._tables = open_tables(self._env, create=True, is_whole=is_whole)
         self._committed = committed
-        self.reader = Reader(self._env, self._tables)
+        try:
+            self._tables = open_tables(self._env, create=True, is_whole=is_whole)
+            self.reader = Reader(self._env, self._tables)
+        except BaseException:
+            self._env.close()
+            raise
 
     def submit(self, encode: Encode) -> None:
         self._committed(commit(self._env, self._tables, memoryview(encode())))
@@ -139,7 +143,11 @@ class ProcessBackend:
         try:
             self._await_open()
             self._env = open_environment(path, map_bytes=options.map_bytes, sync=options.sync, read_only=True)
-            self.reader = Reader(self._env, open_tables(self._env, create=False))
+            try:
+                self.reader = Reader(self._env, open_tables(self._env, create=False))
+            except BaseException:
+                self._env.close()
+                raise
         except BaseException:
             self._channel.close()
             self._process.stop()

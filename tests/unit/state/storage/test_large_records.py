@@ -153,9 +153,7 @@ def test_file_is_not_much_larger_than_the_data(new_replica, size):
 
 
 def test_database_without_the_table_of_bodies_can_be_read_without_writing(new_replica):
-    """After an upgrade has replaced the program files of a running older member, its child processes run the new
-    code on such a database.
-    """
+    """Offline commands open the data directories of earlier releases in this way."""
     replica = new_replica(SPLIT_VERSION - 1)
     replica.put(b"k", VALUE)
     replica.machine.flush_and_close()
