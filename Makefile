@@ -27,7 +27,7 @@ WAITING_TESTS := -n $(shell expr 2 \* $$(nproc)) --dist worksteal
 stamped = $(if $2,,$(BIN)/python -m tests.system.stamps $1)
 
 VERIFY := simulation members bugs crash archive differential generated cluster operations conformance takeover abuse routing availability python console compiled previous speed containers packages platforms minimal current
-.PHONY: chaos help venv conda-programs compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel test-availability test-unprivileged test-deep coverage verify $(VERIFY:%=verify-%) programs bench \
+.PHONY: chaos help venv conda-programs compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel test-availability test-unprivileged test-slow test-deep coverage verify $(VERIFY:%=verify-%) programs bench \
 	ready-to-routed clean
 
 # $(call describe,TITLE,TARGETS) prints the comments that follow ## in the targets' rules.
@@ -38,7 +38,7 @@ help:
 	@echo
 	$(call describe,Develop,venv conda-programs fix docs proto site simulator sim clean)
 	@echo
-	$(call describe,Other tests,test-install test-wheel test-availability test-unprivileged test-deep coverage)
+	$(call describe,Other tests,test-install test-wheel test-availability test-unprivileged test-slow test-deep coverage)
 	@echo
 	$(call describe,Long checks,verify $(VERIFY:%=verify-%) chaos programs versions)
 	@echo
@@ -190,18 +190,19 @@ demo: $(RUNTIME) ## route traffic to a service, kill the leader and lose nothing
 	$(BIN)/python -m tools.demo $(if $(KEEP),--keep)
 
 # These targets differ only in the tests that they select. The `verify-*` targets generate more examples.
-quick test test-unprivileged test-wheel coverage: export DEPTH ?= 0.25
-quick test test-unprivileged test-wheel coverage: export TEST_SERVERS := kvstore
+quick test test-slow test-unprivileged test-wheel coverage: export DEPTH ?= 0.25
+quick test test-slow test-unprivileged test-wheel coverage: export TEST_SERVERS := kvstore
 
 quick: $(LIGHT)  ## run the part of `make test` that needs only Python (under two minutes)
 	$(PYTEST) -m "not deep and not slow" $(ALL_CORES) tests/unit --ignore tests/unit/benchmarks
 
-# EXCEPT lists markers to omit: `unprivileged` for what test-unprivileged runs, and `slow_on_wheel` for the slow tests
-# that test-wheel runs.
 test: $(STAMP)   ## run the unit tests, the main path of each feature and a short simulation; SLOW=1 adds the rest of CI's tests, TESTS=… selects some
 	$(if $(TESTS),,PYTHONHASHSEED=1 $(RUN) -m tests.verification simulation --seeds $(or $(SEEDS),300))
-	$(PYTEST) -m "not deep$(if $(SLOW),, and not slow)$(EXCEPT:%= and not %)" \
+	$(PYTEST) -m "not deep$(if $(SLOW),, and not slow)" \
 		$(if $(SLOW),$(WAITING_TESTS),$(ALL_CORES)) $(or $(TESTS),tests)
+
+test-slow: $(STAMP) ## run the slow tests that test-unprivileged and test-wheel omit; TESTS=… selects some
+	$(PYTEST) -m "slow and not deep and not unprivileged and not slow_on_wheel" $(WAITING_TESTS) $(or $(TESTS),tests)
 
 test-unprivileged: $(STAMP) ## run the unit tests as an ordinary user, even if root calls make; TESTS=… selects some
 	$(BIN)/python -m tests.system.as_user pytest -m "unprivileged and not deep" $(ALL_CORES) $(or $(TESTS),tests/unit)

@@ -55,10 +55,10 @@ def test_the_nightly_workflow_has_a_job_for_every_verify_target():
 
 @pytest.fixture
 def ci_targets(tmp_path):
-    """Returns a function that runs .ci/run in a tree with stub programs, and returns the arguments that make got."""
+    """Returns a function that runs .ci/run in a tree with stub programs, and returns the arguments of each make."""
     stubs = {
         "tools/install-packages": "#!/bin/sh\n",
-        "bin/make": '#!/bin/sh\nprintf "%s\\n" "$@" >&2\n',
+        "bin/make": '#!/bin/sh\necho "$@" >&2\n',
     }
     for name, text in {**stubs, ".ci/run": (ROOT / ".ci/run").read_text()}.items():
         (tmp_path / name).parent.mkdir(parents=True)
@@ -70,17 +70,24 @@ def ci_targets(tmp_path):
         result = subprocess.run(
             [tmp_path / ".ci/run", *job], env=environment, capture_output=True, text=True, check=True
         )
-        return {argument for argument in result.stderr.splitlines() if not argument.startswith("-")}
+        return [line.split() for line in result.stderr.splitlines()]
 
     return targets
 
 
 def test_the_ci_jobs_share_only_the_environment_and_together_run_everything(ci_targets):
-    source, wheel = map(ci_targets, matrix_of("ci")["job"])
-    assert {"demo", "test"} <= source
+    def targets(*job):
+        return {word for words in ci_targets(*job) for word in words if not word.startswith("-")}
+
+    source, wheel = map(targets, matrix_of("ci")["job"])
+    assert {"demo", "test", "test-unprivileged", "test-slow"} <= source
     assert {"test-wheel", "test-availability"} <= wheel
     assert source & wheel == {"venv", "conda-programs"}
-    assert source | wheel == ci_targets()
+    assert source | wheel == targets()
+
+
+def test_ci_runs_the_test_command_of_the_readme_without_options(ci_targets):
+    assert ["test"] in ci_targets("source")
 
 
 def test_the_long_check_of_the_compiled_build_includes_the_tests_of_the_wheel():
