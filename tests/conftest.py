@@ -14,6 +14,7 @@ from hypothesis import HealthCheck
 
 from kvstore.version import COMPILED
 from tests.support import skips
+from tests.support.closing import closing_scope
 from tests.support.depth import scaled
 from tests.support.forked import fork_ordinary_members
 from tests.support.programs import preserved_logging
@@ -166,6 +167,18 @@ def pytest_runtest_protocol():
     """Keeps a test's logging configuration from reaching later tests."""
     with preserved_logging():
         return (yield)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def module_closes_what_it_opens():
+    with closing_scope():
+        yield
+
+
+@pytest.fixture(autouse=True)
+def closes_what_it_opens():
+    with closing_scope():
+        yield
 
 
 def pytest_terminal_summary(terminalreporter):

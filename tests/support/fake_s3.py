@@ -43,6 +43,7 @@ class FakeS3(ThreadingHTTPServer):
         """Set both to false to imitate a server that implements only the first version of ListObjects."""
         self.numbers = count()  # for the IDs of multipart uploads
         self.stopped = threading.Event()
+        self._connections = set()
 
     def __enter__(self):
         threading.Thread(target=self.serve_forever, args=[0.01], daemon=True).start()
@@ -51,7 +52,18 @@ class FakeS3(ThreadingHTTPServer):
     def __exit__(self, *_):
         self.stopped.set()
         self.shutdown()
+        for connection in list(self._connections):  # An idle client would keep its thread alive.
+            with contextlib.suppress(OSError):
+                socket.socket.shutdown(connection, socket.SHUT_RDWR)
         self.server_close()
+
+    def process_request(self, request, client_address):
+        self._connections.add(request)
+        super().process_request(request, client_address)
+
+    def close_request(self, request):
+        self._connections.discard(request)
+        super().close_request(request)
 
     def operations(self):
         """Returns the operations that were requested since the previous call."""

@@ -6,6 +6,7 @@ from random import Random
 from kvstore.pb.etcdserverpb_pb2 import PutRequest
 from tests.simulation.member.options import Options
 from tests.simulation.member.schedule import Schedule
+from tests.support.closing import close_later
 
 PUT = "/etcdserverpb.KV/Put"
 NO_FAULTS = replace(
@@ -29,12 +30,18 @@ class ThreeMembers:
     def __init__(self, directory, options=NO_FAULTS):
         self.schedule = Schedule(1, str(directory), options=options)
         self.replies = []
+        close_later(self._close)
         for member in self.schedule.members.values():
             member.start()
         self.run(2.0)
         members = list(self.schedule.members.values())
         self.leader = next(each for each in members if each.driver.is_leader)
         self.follower = next(each for each in members if not each.driver.is_leader)
+
+    def _close(self):
+        for member in self.schedule.members.values():
+            if member.process is not None:
+                member.storage.lose_power()
 
     def run(self, seconds):
         self.schedule.simulator.run_until(self.schedule.simulator.now + seconds)

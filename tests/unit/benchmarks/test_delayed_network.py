@@ -10,12 +10,13 @@ from benchmarks.harness.delayed_network import forward
 DELAY_S = 0.02
 
 
-def test_frames_arrive_late_and_only_where_they_are_sent():
+def test_frames_arrive_late_and_only_where_they_are_sent(request):
     pairs = [socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM) for _ in range(3)]
     hosts = [host_end for _, host_end in pairs]
     interfaces = [end.detach() for end, _ in pairs]  # they must stay open for the thread
     for host in hosts:
         host.settimeout(20)
+        request.addfinalizer(host.close)
     delays = memoryview(array("d", [DELAY_S, 0.0, 0.0]))
     threading.Thread(target=forward, args=(interfaces, delays), daemon=True).start()
     # An Ethernet frame begins with the MAC address of its destination.

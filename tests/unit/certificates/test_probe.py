@@ -24,7 +24,7 @@ async def server(monkeypatch, tmp_path):
     async def respond(reader, writer):
         state.requests.append(await reader.readuntil(b"\r\n\r\n"))
         writer.write(f"HTTP/1.1 {state.responses.pop(0)}".encode())
-        stack.callback(writer.transport.abort)
+        stack.callback(lambda: writer.transport.abort())  # The closure keeps the writer from being finalized.
 
     def look_up(name, *_, **__):
         return [(0, 0, 0, "", ("127.0.0.2" if name == "internal.example." else "127.0.0.1", 0))]

@@ -3,10 +3,11 @@
 import asyncio
 import errno
 import gc
+import multiprocessing
 import os
 import queue
 import sys
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -174,24 +175,29 @@ def test_a_member_that_restarts_itself_does_not_force_a_new_cluster_again(monkey
         assert not one_time.without_one_time_actions(config, environments[0]).force_new_cluster
 
 
-def test_the_garbage_collector_visits_objects_once(monkeypatch):
-    """Once a day, the collector visits all objects again."""
-    thresholds, now, unfreeze_times, live_objects = gc.get_threshold(), 0.0, [], []
-    real_unfreeze = gc.unfreeze
-    monkeypatch.setattr(gc, "unfreeze", lambda: unfreeze_times.append(now))
+def frozen_counts_over_a_day():
+    """Returns how many objects are frozen after the full collections before, at and after the daily unfreezing."""
+    now, counts, live_objects = 0.0, [], []
+    gc.collect()
     freeze_gc_survivors(lambda: now)
-    try:
-        before = gc.get_freeze_count()
-        live_objects += [[] for _ in range(100_000)]
-        assert gc.get_freeze_count() > before + 50_000
-        assert unfreeze_times == []
-        now = THAW_EVERY_S + 1
-        live_objects += [[] for _ in range(100_000)]
-        assert unfreeze_times == [now]
-    finally:
-        gc.callbacks.pop()
-        gc.set_threshold(*thresholds)
-        real_unfreeze()
+    gc.collect()  # CPython postpones full collections in proportion to the survivors of the previous one.
+    before = gc.get_freeze_count()
+    live_objects += [[] for _ in range(100_000)]
+    counts.append(gc.get_freeze_count() - before)
+    now = THAW_EVERY_S + 1
+    for _ in range(2):
+        gc.collect()
+        counts.append(gc.get_freeze_count())
+    return counts
+
+
+def test_the_garbage_collector_visits_objects_once():
+    """Once a day, the collector visits all objects again. Its schedule depends on the heap, hence the new process."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        newly_frozen, after_a_day, after_next_collection = pool.submit(frozen_counts_over_a_day).result()
+    assert newly_frozen > 50_000
+    assert after_a_day == 0
+    assert after_next_collection > 100_000
 
 
 def test_counting_young_objects_does_not_break_a_tuple_that_another_thread_builds():

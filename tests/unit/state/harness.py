@@ -16,13 +16,17 @@ from kvstore.member.state.mvcc.read_view import ReadView
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.mvccpb_pb2 import Event, KeyValue
 from kvstore.shared.scheduler import Budget, Scheduler, run_to_end
+from tests.support.closing import close_later
 
 MAP_BYTES = 1 << 30
 
 
 def open_machine(directory, backend="sync", **options):
+    """Returns a state machine that is closed at the end of the test, unless the test closes it earlier."""
     options.setdefault("call_soon_threadsafe", lambda call: None)  # turn() and flush() poll for commits
-    return StateMachine(str(directory), backend=backend, map_bytes=MAP_BYTES, sync=False, **options)
+    machine = StateMachine(str(directory), backend=backend, map_bytes=MAP_BYTES, sync=False, **options)
+    close_later(machine.abandon)
+    return machine
 
 
 def tiny(items, bytes_max=1 << 20):

@@ -397,17 +397,20 @@ async def test_no_step_starves_below_capacity():
 async def test_a_revocation_closes_and_rejects_only_the_connections_of_its_holder(
     mutual, authority, alice, server
 ):
+    def abort(writer):
+        writer.transport.abort()
+
     async with serving(mutual) as listener, contextlib.AsyncExitStack() as stack:
         for pair in (alice, server):
             reader, writer = await listener.connect(client(authority, pair))
-            stack.callback(writer.transport.abort)
+            stack.callback(abort, writer)
             await reader.readuntil(b">")
         # The second revocation is older than its holder's certificate.
         listener.acceptor.revoke({"clients/alice": int(time.time()), "clients/server": 1})
         assert [echo.name for echo in listener.protocols if echo.transport.is_closing()] == ["alice"]
 
         reader, writer = await listener.connect(client(authority, alice))
-        stack.callback(writer.transport.abort)
+        stack.callback(abort, writer)
         writer.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
         assert b"has been revoked" in await reader.read(4096)
         assert await listener.greeting(client(authority, server)) == "<server>"

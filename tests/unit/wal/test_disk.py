@@ -9,7 +9,10 @@ from kvstore.member.wal.disk import RealDisk
 
 @pytest.fixture
 def handle(tmp_path):
-    return RealDisk().open(str(tmp_path / "file"), create=True)
+    disk = RealDisk()
+    handle = disk.open(str(tmp_path / "file"), create=True)
+    yield handle
+    disk.close(handle)
 
 
 @pytest.mark.parametrize("durably", [False, True])
