@@ -97,9 +97,7 @@ async def _revoke(caller: Caller, lease: results.Lease) -> None:
 
 
 class Renewals:
-    """Sends the renewals of one lease over one stream, for as long as the stream lasts. Members keep accepting renewals
-    on an open stream after the user's password changes, so reusing the stream keeps the lease alive across such a
-    change."""
+    """Sends the renewals of one lease over one stream, for as long as the stream lasts."""
 
     def __init__(self, caller: Caller, lease_id: int) -> None:
         self._caller = caller
