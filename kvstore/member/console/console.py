@@ -6,7 +6,7 @@ import time
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvstore.member.api.context import Context
 from kvstore.member.api.services.cluster import client_origins
@@ -18,6 +18,11 @@ from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.wal.writer import WalWriter
 from kvstore.transport.wire.call_metrics import CallMetrics
 
+if TYPE_CHECKING:
+    from kvstore.member.http.app import QueryHandler
+    from kvstore.member.http.gateway import Gateway
+
+ROUTE_QUERIES: Final = CONSOLE + "/routes"
 NO_GATEWAY: Final = "The console needs the JSON gateway, which --enable-grpc-gateway=false has turned off.\n"
 
 
@@ -65,6 +70,13 @@ def console_routes(context: Context) -> list[Route]:
         if path.suffix in CONTENT_TYPES and path.name != "index.html"
     ]
     return [Route(CONSOLE, index), Route(CONSOLE + "/", partial(index, folder="")), *files]
+
+
+def route_queries(gateway: Gateway) -> QueryHandler:
+    """Returns the handler of ROUTE_QUERIES, whose modules an idle member does not need."""
+    from kvstore.member.console.route_queries import RouteQueries
+
+    return RouteQueries(gateway).serve
 
 
 def _file(path: Path) -> PageHandler:

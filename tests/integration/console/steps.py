@@ -10,7 +10,9 @@ from urllib.parse import quote
 from kvstore.cli.commands.status.console_server import ConsoleServer
 from kvstore.cli.commands.status.forwarding import Forwarder
 from kvstore.cli.options import Settings
+from kvstore.pb.etcdserverpb_pb2 import LeaseGrantRequest, PutRequest
 from kvstore.shared.instance import Instance, encode
+from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from tests.support.programs import run_kvctl
 
 TREE = "[...document.querySelectorAll('.tree-name')].map(each => each.textContent).sort().join()"
@@ -22,10 +24,10 @@ CLIPPED = """[...document.querySelectorAll(arguments[0])].filter(each => {
 }).map(each => each.textContent)"""
 
 
-def kvctl(member, *commands):
+def kvctl(member, *commands, stdin=b""):
     """Runs commands whose arguments contain no spaces, and returns the output of the last one."""
     for command in commands:
-        code, output, errors = run_kvctl([f"--endpoints={member.endpoint}", *command.split()])
+        code, output, errors = run_kvctl([f"--endpoints={member.endpoint}", *command.split()], stdin)
         assert code == 0, errors
     return output.decode()
 
@@ -55,7 +57,23 @@ def assert_fits(tab, selector, height=900):
 def announce(member, service, address, **fields):
     instance = Instance(service, address, address, **fields)
     member.calls.put(instance.key, encode(instance))
+    for route in instance.routes:
+        put_with_lease(member, claim_key(service, parse_route(route)), CLAIM_VALUE)
     return instance
+
+
+def put_with_lease(member, key, value):
+    """Writes a key with a new lease of 600 s, and returns the lease's ID."""
+    lease_id = member.calls("Lease/LeaseGrant", LeaseGrantRequest(TTL=600)).ID
+    member.calls("KV/Put", PutRequest(key=key, value=value, lease=lease_id))
+    return lease_id
+
+
+def enable_auth(member, *permissions):
+    """Enables authentication, with the users root:r and ann:a. `permissions` are ann's, such as "read --prefix /"."""
+    grants = [f"role grant-permission ann {permission}" for permission in permissions]
+    users = ("user add root:r", "user grant-role root root", "user add ann:a", "user grant-role ann ann")
+    kvctl(member, "role add ann", *grants, *users, "auth enable")
 
 
 @contextlib.contextmanager
