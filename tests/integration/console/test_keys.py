@@ -318,6 +318,7 @@ def test_authentication_is_turned_on_and_off(browser, calls):
     browser.see("<b>ann</b>")
     browser.click("Turn on")
     browser.fill("password", "r")
+    browser.fill("repeated", "r")
     browser.click("Turn on", "dialog")
     browser.see("Authentication is on")
 

@@ -58,3 +58,27 @@ def test_no_page_scrolls_sideways(tab, member):
             boxes = "[...document.querySelectorAll('body, main, .card, .table, .key-body')]"
             wide = f"return {boxes}.filter(each => each.scrollWidth > each.clientWidth).map(each => each.className)"
             assert tab.run(wide) == [], (page, width)
+
+
+def test_long_tags_stay_on_one_line_and_can_be_told_apart(tab, member):
+    for number in (1, 2):
+        tags = ("shop", f"release-2027-01-09-build.{number}0451")
+        announce(member, "web", f"10.0.0.{number}:80", tags=tags)
+    visit(tab, member, "services/web")
+    tab.see("50% of requests")
+    assert_fits(tab, ".table-row .tag:first-child > :last-child", height=1200)
+    for width in WIDTHS:
+        tab.size(width, 900)
+        heights = "[...document.querySelectorAll('.release b')].map(each => each.offsetHeight < 30)"
+        assert tab.run(f"return {heights}") == [True, True], width
+
+
+def test_an_empty_list_of_changes_leaves_a_phones_screen_to_the_keys(tab, member):
+    tab.size(390, 844)
+    visit(tab, member, "keys")
+    tab.see("Live")
+    height = "document.querySelector('.keys-side').offsetHeight"
+    assert tab.run(f"return {height}") < 80
+    member.calls.put(b"/k", b"v")
+    tab.until(f"{height} > 150")
+    tab.see("created")

@@ -8,6 +8,8 @@ const ROOT = "root";
 const POLL_MS = 2000; // the API cannot watch users and roles
 const TYPES = { READ: "read", WRITE: "write", READWRITE: "read and write" };
 const SCOPES = { prefix: "keys that begin with", key: "the key", all: "all keys" };
+const NO_KEY =
+  "Nothing was changed, because the key or prefix is empty. To change an existing permission, enter its key or prefix.";
 const EVERYTHING = { type: "READWRITE", key: Uint8Array.of(0), end: Uint8Array.of(0) };
 
 async function permissions(store, role) {
@@ -298,19 +300,19 @@ export function mount(element, { store }) {
         text: "Every client will have to log in and will be limited to what its roles allow. Clients that do not log in are rejected immediately. root has full access and can turn authentication off again.",
         // A member verifies no password while authentication is off. Asking for the current one would lock out a user who
         // gets it wrong, so the dialog sets the password instead.
-        fields: hasRoot
-          ? [
-              {
+        fields: [
+          hasRoot
+            ? {
                 ...field("password", "New password for root"),
                 help: "This replaces the password of root, which cannot be verified while authentication is off. To keep it, run kvctl auth enable instead.",
-              },
-              field("repeated", "Repeat the password"),
-            ]
-          : [field("password", "Password for the new root user")],
+              }
+            : field("password", "Password for the new root user"),
+          field("repeated", "Repeat the password"),
+        ],
         action: "Turn on",
         danger: true,
         submit: async ({ password, repeated }) => {
-          if (hasRoot && password !== repeated) throw new Error("The passwords differ.");
+          if (password !== repeated) throw new Error("The passwords differ.");
           const steps = [
             !hasRoot && addingUser(ROOT, password),
             !roles.some((role) => role.name === ROOT) && addingRole(ROOT),
@@ -360,6 +362,7 @@ export function mount(element, { store }) {
 
   function editUser(user) {
     if (!mayChange) return;
+    const isNeeded = enabled && user.name === ROOT; // the store rejects deleting this user, and revoking its role
     const remove = h(
       "button",
       {
@@ -389,13 +392,16 @@ export function mount(element, { store }) {
           ...roleFields(user.roles),
           { name: "password", label: "New password", type: "password", help: "Leave empty to keep the current password." },
         ],
-        children: [remove],
+        children: [!isNeeded && remove],
         action: "Save",
-        submit: (given) =>
-          applyAll(store, [
+        submit: (given) => {
+          if (isNeeded && given[`role ${ROOT}`] === false)
+            throw new Error("The user root must keep the role root while authentication is on. Nothing was changed.");
+          return applyAll(store, [
             ...roleSteps(user.name, user.roles, given),
             ...(given.password ? [settingPassword(user.name, given.password)] : []),
-          ]),
+          ]);
+        },
       },
       "Saved",
     );
@@ -434,13 +440,16 @@ export function mount(element, { store }) {
     ...keyFields({ label: "Key or prefix", help: "For example /shop/" }),
   ];
 
-  /** Returns the step that grants the permission in the dialog's values, or no step if the key was left empty. */
+  /** Returns the step that grants the permission in the dialog's values, or no step if its fields are untouched. Throws if
+   *  the permission lacks its key. */
   function permissionSteps(role, given) {
     const type = Object.keys(TYPES).find((each) => TYPES[each] === given.type);
     if (given.scope === SCOPES.all) return [granting(role, { ...EVERYTHING, type })];
     const key = typedKey(given);
     const end = given.scope === SCOPES.prefix ? prefixEnd(key) : new Uint8Array();
-    return key.length ? [granting(role, { type, key, end })] : [];
+    if (key.length) return [granting(role, { type, key, end })];
+    if (type === "READWRITE" && given.scope === SCOPES.prefix) return [];
+    throw new Error(NO_KEY);
   }
 
   function addRole() {
@@ -503,17 +512,18 @@ export function mount(element, { store }) {
           ? [
               h("ul", { class: "permissions" }, lines),
               h("br"),
-              "Uncheck a permission to revoke it, or add one:",
+              "Uncheck a permission to revoke it. To add or change one, enter its keys:",
             ]
           : "This role has no permissions yet. Add one:",
         fields: permissionFields,
         children: [remove],
         action: "Save",
-        submit: (given) =>
-          applyAll(store, [
-            ...[...gone].map((each) => reversed(granting(role.name, each))),
-            ...permissionSteps(role.name, given),
-          ]),
+        submit: (given) => {
+          const revocations = [...gone].map((each) => reversed(granting(role.name, each)));
+          const steps = [...revocations, ...permissionSteps(role.name, given)];
+          if (!steps.length) throw new Error(NO_KEY);
+          return applyAll(store, steps);
+        },
       },
       "Saved",
     );

@@ -11,7 +11,7 @@
 
 import * as access from "./access.js";
 import * as cluster from "./cluster.js";
-import { ago, ask, h, icon, show, time, toast } from "./dom.js";
+import { ago, ask, askToDiscard, h, icon, show, time, toast } from "./dom.js";
 import * as keys from "./keys.js";
 import { Overview } from "./overview.js";
 import * as services from "./services.js";
@@ -26,6 +26,7 @@ const PAGES = [
   { name: "keys", title: "Keys", module: keys },
   { name: "access", title: "Access", module: access },
 ];
+const EDITED = "dialog[open][data-edited]";
 const THEMES = { "": "System theme", light: "Light theme", dark: "Dark theme" };
 
 const store = new Store();
@@ -33,6 +34,7 @@ const overview = new Overview(store);
 const main = document.getElementById("page");
 const banner = h("div", { class: "banner", role: "alert" });
 let shown = null; // {name, context, unmount}
+let isLeaving = false; // whether the user is being asked to discard a dialog's input
 
 // Pages
 
@@ -49,6 +51,24 @@ function route() {
     return;
   }
   mount(page, rest);
+}
+
+/** Follows a change of the URL, such as Back. A dialog belongs to the page on which it was opened, except the login. */
+async function navigate({ oldURL }) {
+  const dialogs = 'dialog:not([aria-label="Log in"])';
+  if (!document.querySelector(EDITED)) {
+    closeDialogs(dialogs);
+    route();
+    return;
+  }
+  history.pushState(null, "", oldURL);
+  if (isLeaving) return;
+  isLeaving = true;
+  const discards = await askToDiscard();
+  isLeaving = false;
+  if (!discards) return;
+  closeDialogs(dialogs);
+  history.back();
 }
 
 function mount(page, path) {
@@ -276,7 +296,8 @@ document.querySelector(".skip").addEventListener("click", (event) => {
   event.preventDefault();
   main.focus();
 });
-addEventListener("hashchange", route);
+addEventListener("hashchange", navigate);
+addEventListener("beforeunload", (event) => document.querySelector(EDITED) && event.preventDefault());
 drawFoot();
 if (IS_KVCTL) {
   status.onReport((report) => markPage("status", !report.ok));

@@ -41,8 +41,15 @@ export function show(element, ...children) {
   element.replaceChildren(...wanted(children));
 }
 
+/** Replaces an element's children only if `data` has changed, because a redraw loses the keyboard focus. */
+export function redraw(element, data, children) {
+  const seen = JSON.stringify(data);
+  if (seen !== element.seen) show(element, children());
+  element.seen = seen;
+}
+
 function wanted(children) {
-  return children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false);
+  return children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false && child !== "");
 }
 
 const ICONS = {
@@ -63,6 +70,7 @@ const ICONS = {
   copy: "M9 9h11v11H9zM5 15H4V4h11v1",
   edit: "M5 19l1-4L16.5 4.5l3 3L9 18z",
   trash: "M5 7h14M10 7V4.5h4V7M7 7l1 13h8l1-13",
+  lock: "M6 11h12v9H6zM8.5 11V8a3.5 3.5 0 0 1 7 0v3",
   plus: "M12 5v14M5 12h14",
 };
 
@@ -151,7 +159,7 @@ export function toast(message) {
 }
 
 /** Opens a dialog and returns the values of its fields, or null if it was dismissed.
- *  `fields` is [{name, label, type, value, required, help, options}], where type is an input type, "textarea", or
+ *  `fields` is [{name, label, type, value, required, help, options, hidden}], where type is an input type, "textarea", or
  *  "select" with options. `children` adds custom nodes, and `action` is the label of the submit button.
  *  submit(values) may be async. If it throws, the dialog shows the error and stays open.
  *  Escape asks before it discards the user's input, unless `keepsInput` is false. */
@@ -178,7 +186,7 @@ export function ask({
       fields.map((field) =>
         h(
           "label",
-          {},
+          { hidden: field.hidden },
           h("span", {}, field.label),
           inputs.get(field.name),
           field.help && h("small", {}, field.help),
@@ -203,8 +211,7 @@ export function ask({
     async function dismiss(event) {
       if (!event.cancelable) return;
       event.preventDefault();
-      const question = { title: "Discard your changes?", action: "Discard", danger: true };
-      if (!dialog.hasAttribute("data-edited") || (await ask(question))) dialog.close();
+      if (!dialog.hasAttribute("data-edited") || (await askToDiscard())) dialog.close();
     }
 
     async function send(event) {
@@ -231,6 +238,11 @@ export function ask({
       resolve(result);
     }
   });
+}
+
+/** Returns whether the user agrees to lose the input of a dialog. */
+export async function askToDiscard() {
+  return Boolean(await ask({ title: "Discard your changes?", action: "Discard", danger: true }));
 }
 
 /** Opens a read-only dialog with a close button. Returns a function that closes it. */

@@ -1,7 +1,7 @@
 // A live view of one key's value, lease and history. Edits and deletions are guarded by the displayed revision.
 //
-//   const end = showKey(element, {store, key, back});             key: bytes; back: the link to the tree, on a phone
-//   const written = await editKey(store, {key, kv});              a dialog; kv: what is there, null for a new key
+//   const end = showKey(element, {store, permissions, key, back});      key: bytes; back: the link to the tree, on a phone
+//   const written = await editKey(store, {key, kv});                    a dialog; kv: what is there, null for a new key
 
 import { coloured, difference, hexDump, prettyJson } from "./diff.js";
 import { ask, duration, h, icon, number, show, size, time, toast } from "./dom.js";
@@ -25,7 +25,7 @@ export function typedKey({ key, escapes }) {
   return escapes ? unescaped(key) : bytes(key);
 }
 
-export function showKey(element, { store, key, back }) {
+export function showKey(element, { store, permissions, key, back }) {
   const name = escaped(key);
   let kv = null;
   let form = null; // the display format that the user selected
@@ -40,7 +40,7 @@ export function showKey(element, { store, key, back }) {
   const facts = h("dl", { class: "facts" });
   const choice = h("div", { class: "choice", role: "group", "aria-label": "Show the value as" });
   const value = h("div", { class: "key-value" }, h("p", { class: "muted" }, "Loading…"));
-  const history = new History(store, key, restore);
+  const history = new History(store, key, restore, () => permissions.mayWrite(key));
   show(
     element,
     h("div", { class: "card-head key-head" }, back, title, state, actions),
@@ -72,7 +72,7 @@ export function showKey(element, { store, key, back }) {
         update(last.deleted ? null : last.kv, at);
       },
       failed: (error) => {
-        kv = null;
+        [kv, revision] = [null, 0];
         for (const part of [state, actions, facts, choice, history.element]) show(part);
         show(value, h("p", { class: "notice bad", role: "alert" }, error.message));
       },
@@ -89,16 +89,30 @@ export function showKey(element, { store, key, back }) {
         ? isNew && h("span", { class: "state", "data-state": "info" }, "Just changed")
         : h("span", { class: "state", "data-state": "bad" }, isNew ? "Deleted" : "Does not exist"),
     );
-    show(
-      actions,
-      h("button", { class: "small", onclick: edit }, icon(kv ? "edit" : "plus"), kv ? "Edit" : "Create"),
-      kv && h("button", { class: "small", onclick: remove }, icon("trash"), "Delete"),
-    );
+    drawActions();
     drawFacts();
     drawValue();
     history.restart();
     if (kv && kv.lease !== "0" && !lease) askLease();
   }
+
+  function drawActions() {
+    show(
+      actions,
+      permissions.mayWrite(key) && [
+        h("button", { class: "small", onclick: edit }, icon(kv ? "edit" : "plus"), kv ? "Edit" : "Create"),
+        kv && h("button", { class: "small", onclick: remove }, icon("trash"), "Delete"),
+      ],
+    );
+  }
+
+  function permissionsChanged() {
+    if (!revision) return;
+    drawActions();
+    history.restart();
+  }
+
+  permissions.addEventListener("change", permissionsChanged);
 
   function drawFacts() {
     show(
@@ -179,11 +193,11 @@ export function showKey(element, { store, key, back }) {
   // Changes
 
   function edit() {
-    editKey(store, { key, kv });
+    editKey(store, { key, kv, ttl: lease?.granted });
   }
 
   function restore(old) {
-    editKey(store, { key, kv, value: old.value, title: `Restore revision ${number(old.modified)}` });
+    editKey(store, { key, kv, ttl: lease?.granted, value: old.value, title: `Restore revision ${number(old.modified)}` });
   }
 
   async function remove() {
@@ -214,6 +228,7 @@ export function showKey(element, { store, key, back }) {
     ended = true;
     close();
     history.end();
+    permissions.removeEventListener("change", permissionsChanged);
     clearInterval(ticking);
     clearTimeout(leaseTimer);
   };
@@ -258,18 +273,39 @@ async function guarded(store, key, shown, conflict, write, moved, mine = null) {
         now && mine && [h("h3", {}, "Your value compared with theirs"), difference(now.value, mine)],
       ),
     );
-    throw new Error(
-      `Another client has changed this key since it was loaded, so nothing was written. ${mine ? "Save again to overwrite that change." : "Delete again if you still want to."}`,
-    );
+    const cause = !now && (await hasLeaseEnded(store, shown))
+      ? "The key was deleted because its lease has expired or was revoked"
+      : `Another client has ${now ? "changed" : "deleted"} this key since it was loaded`;
+    throw new Error(`${cause}, so nothing was written. ${nextStep(shown, now, mine)}`);
   }
 }
 
-/** Opens the editor. Returns the key's bytes if it was written, and otherwise null. `value` overrides the initial text. */
+function hasLease(kv) {
+  return Boolean(kv) && kv.lease !== "0";
+}
+
+async function hasLeaseEnded(store, kv) {
+  if (!hasLease(kv)) return false;
+  const reply = await store.call("/v3/lease/timetolive", { ID: kv.lease }, { again: true });
+  return Number(reply.TTL) < 0;
+}
+
+/** Says what another attempt does after a conflict. `mine` is null for a deletion. */
+function nextStep(shown, now, mine) {
+  if (!mine) return now ? "Delete again if you still want to." : "";
+  if (now) return "Save again to overwrite that change.";
+  if (!hasLease(shown)) return "Save again to create the key.";
+  return "Save again to create the key with the time to live above. If that is empty, the key never expires.";
+}
+
+/** Opens the editor. Returns the key's bytes if it was written, and otherwise null. `value` overrides the initial text.
+ *  `ttl` is the time to live of the key's lease, which is proposed if the key disappears during the edit. */
 export async function editKey(
   store,
   {
     key = null,
     kv = null,
+    ttl: formerTtl = 0,
     value = kv?.value ?? new Uint8Array(),
     title = kv ? "Edit" : "New key",
     prefix = new Uint8Array(),
@@ -286,16 +322,13 @@ export async function editKey(
     fields: [
       ...(key ? [] : keyFields({ label: "Key", required: true }, prefix)),
       { name: "value", label: "Value", type: "textarea", value: initial, help },
-      ...(kv
-        ? []
-        : [
-            {
-              name: "ttl",
-              label: "Time to live in seconds",
-              type: "number",
-              help: "Leave empty for a key that does not expire.",
-            },
-          ]),
+      {
+        name: "ttl",
+        label: "Time to live in seconds",
+        type: "number",
+        help: "Leave empty for a key that does not expire.",
+        hidden: Boolean(kv),
+      },
     ],
     children: [conflict],
     submit: async (given) => {
@@ -306,6 +339,10 @@ export async function editKey(
         throw new Error(`"${given.ttl}" is not a time to live: expected a positive number of seconds, or an empty field.`);
       const write = (ifRevision) => store.put(target, mine, { lease: shown?.lease, ttl, ifRevision });
       const moved = (now) => {
+        const field = conflict.closest("form").elements.ttl;
+        if (hasLease(shown) && !now) field.value = formerTtl || "";
+        if (kv && now) field.value = "";
+        field.closest("label").hidden = Boolean(kv && now);
         shown = now;
       };
       if (key) await guarded(store, key, shown, conflict, write, moved, mine);
@@ -340,6 +377,7 @@ class History {
   #store;
   #key;
   #restore;
+  #mayRestore;
   #found = { versions: [], more: false, compacted: false };
   #limit = VERSIONS;
   #named = false; // also show the compacted ones
@@ -347,10 +385,11 @@ class History {
   #reading = false;
   #ended = false;
 
-  constructor(store, key, restore) {
+  constructor(store, key, restore, mayRestore) {
     this.#store = store;
     this.#key = key;
     this.#restore = restore;
+    this.#mayRestore = mayRestore;
     this.list = h("ol", { class: "versions" });
     this.foot = h("div", { class: "versions-foot" });
     this.element = h("div", {}, this.list, this.foot);
@@ -426,6 +465,7 @@ class History {
           ...[
             knows ? difference(isFirst ? null : older.kv.value, kv.value) : difference(null, kv.value),
             modified !== this.#found.versions[0].modified &&
+              this.#mayRestore() &&
               h("button", { class: "small", onclick: () => this.#restore(kv) }, "Restore this value"),
           ].filter(Boolean),
         );

@@ -7,6 +7,7 @@ import { showDeleted } from "./deleted-keys.js";
 import { h, icon, number, show, Table, time } from "./dom.js";
 import { KeyTree, raw, unraw } from "./key-tree.js";
 import { editKey, showKey } from "./key-view.js";
+import { Permissions } from "./permissions.js";
 import { escaped, isText, PERMISSION_DENIED, text, unescaped } from "./store.js";
 
 const CHANGES_KEPT = 1000;
@@ -16,6 +17,7 @@ const SEARCH_MS = 200;
 
 export function mount(element, context) {
   const { store, go } = context;
+  const permissions = new Permissions(store);
   let ranges = [];
   let endWatches = () => {};
   let endKey = () => {};
@@ -45,6 +47,7 @@ export function mount(element, context) {
     open: (item) => go(item.isFolder ? "below" : "key", escaped(unraw(item.id))),
   });
   show(tree.empty, h("p", {}, "No keys found. ", h("a", { href: "#/keys/deleted" }, "Search deleted keys")));
+  const newKey = h("button", { class: "primary", onclick: create, hidden: !permissions.mayWriteAny }, icon("plus"), "New key");
   const side = h("section", { class: "card keys-side" });
   const back = h("a", { class: "button small back", href: "#/keys", "aria-label": "All keys" }, icon("back"));
   const table = new Table({
@@ -86,7 +89,7 @@ export function mount(element, context) {
         "div",
         { class: "actions" },
         h("a", { class: "button", href: "#/keys/deleted" }, icon("trash"), "Deleted keys"),
-        h("button", { class: "primary", onclick: create }, icon("plus"), "New key"),
+        newKey,
       ),
     ),
     problem,
@@ -281,16 +284,20 @@ export function mount(element, context) {
     }
     element.dataset.place = kind;
     endKey();
-    endKey = showKey(side, { store, key: unescaped(name), back });
+    endKey = showKey(side, { store, permissions, key: unescaped(name), back });
   }
 
   context.onpath = place;
+  permissions.addEventListener("change", () => {
+    newKey.hidden = !permissions.mayWriteAny;
+  });
   store.addEventListener("state", drawState);
   drawState();
   place();
   load();
   return () => {
     turn += 1;
+    permissions.close();
     clearTimeout(searching);
     store.removeEventListener("state", drawState);
     endWatches();

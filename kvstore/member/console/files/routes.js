@@ -1,90 +1,60 @@
-// Tracks the claims under /kvstore/routes/ and renders routes. kvstore/shared/routes.py defines the keys and the rules.
+// Renders routes: their owners, their access rules, and the versions that receive their requests (route-report.js).
 
-import { h, icon } from "./dom.js";
-import { escaped } from "./store.js";
+import { h, icon, number } from "./dom.js";
+import { drawVersions } from "./versions.js";
 
-export const ROUTES_ROOT = "/kvstore/routes/";
-const NAME = /^[A-Za-z0-9][A-Za-z0-9._:-]{0,127}$/;
-const LABEL = /^(?!-)[a-z0-9_-]{1,63}(?<!-)$/;
-const SEGMENT = /^(?!\.\.?$)[A-Za-z0-9._~-]+$/;
 const MOST_CONFLICTS = 3; // that are explained at the top of the page
 
-export class Claims {
-  #claims = new Map(); // key -> {service, route, created}
-
-  /** Replaces the known claims with a full list. */
-  list(kvs) {
-    this.#claims.clear();
-    this.take(kvs.map((kv) => ({ kv })));
-  }
-
-  /** Applies changes, oldest first. Invalid keys are ignored, as routers ignore them. */
-  take(events) {
-    for (const { deleted, kv } of events) {
-      const key = escaped(kv.key);
-      const claim = parsed(key);
-      if (claim && !deleted) this.#claims.set(key, { ...claim, created: kv.created });
-      else this.#claims.delete(key);
-    }
-  }
-
-  /** Returns all claims as [{service, route, owner}], sorted by route. The oldest claim owns a route. */
-  settled() {
-    const owners = new Map();
-    return [...this.#claims.values()]
-      .sort((one, other) => order(one.route, other.route) || one.created - other.created || order(one.service, other.service))
-      .map(({ service, route }) => {
-        if (!owners.has(route)) owners.set(route, service);
-        return { service, route, owner: owners.get(route) };
-      });
-  }
+/** Renders a group of a service's report with its versions, or nothing if there is nothing to say about it. */
+export function drawGroup({ routes, access, warning, versions }, selection) {
+  if (!routes.length && !versions.length) return null;
+  return h(
+    "section",
+    { class: "route-group", "aria-label": routes.join(", ") || "All requests" },
+    routes.length > 0 &&
+      h(
+        "div",
+        { class: "service-bar", role: "group", "aria-label": "Routes" },
+        h("span", { class: "muted" }, routes.length === 1 ? "Route" : "Routes"),
+        access && privateMark(access),
+        routes.map((route) => h("span", { class: "tag" }, route)),
+      ),
+    warning && drawWarning(`Warning: ${warning}.`),
+    h("div", { class: "releases", role: "group", "aria-label": "Versions" }, drawVersions(versions, selection)),
+  );
 }
 
-/** Renders the claims of one service. */
-export function drawRoutes(claims) {
+/** Renders the mark of a private route or instance. `title` is the full text, if `text` is shorter. */
+export function privateMark(text, title = null) {
+  return h("span", { class: "private", title }, icon("lock"), text);
+}
+
+/** Renders the claims of a service that no group shows. `omitted` of them are its own, and the others are lost. */
+export function drawOtherRoutes(claims, omitted) {
   if (!claims.length) return [];
   return [
-    h("span", { class: "muted" }, "Routes"),
+    h("span", { class: "muted" }, "Other routes"),
+    omitted > 0 &&
+      h("span", {}, `For the instances and access rules of ${number(omitted)} of them, run: kvctl services routes`),
     ...claims.map(({ service, route, owner }) =>
       h("span", { class: "tag", "data-state": owner === service ? "" : "warn" }, owner === service ? route : `${route} (owned by ${owner})`),
     ),
   ];
 }
 
+export function drawWarning(...content) {
+  return h("p", { class: "notice warn" }, icon("warning"), h("span", {}, content));
+}
+
 /** Renders a notice for each claim that has lost to another. */
 export function drawConflicts(lost) {
   const notices = lost.slice(0, MOST_CONFLICTS).map(({ service, route, owner }) =>
-    h(
-      "p",
-      { class: "notice warn" },
-      icon("warning"),
-      h(
-        "span",
-        {},
-        `The route ${route} belongs to ${owner}, so ${service} does not receive its requests. To hand it over, run: `,
-        h("code", {}, `kvctl services release '${route}'`),
-      ),
+    drawWarning(
+      `The route ${route} belongs to ${owner}, so ${service} does not receive its requests. To hand it over, run: `,
+      h("code", {}, `kvctl services release '${route}'`),
     ),
   );
   const more = lost.length - MOST_CONFLICTS;
   if (more > 0) notices.push(h("p", { class: "muted" }, `Further conflicts: ${more}. To list them, run: kvctl services routes`));
   return notices;
-}
-
-function parsed(key) {
-  const [service, host = "", ...segments] = key.slice(ROUTES_ROOT.length).split("/");
-  if (segments.pop() !== "") return null;
-  const path = segments.map((segment) => `/${segment}`).join("");
-  const labels = host.replace(/^\*\./, "").split(".");
-  const isValid =
-    NAME.test(service) &&
-    host.length <= 253 &&
-    path.length <= 255 &&
-    labels.every((label) => LABEL.test(label)) &&
-    segments.every((segment) => SEGMENT.test(segment));
-  return isValid ? { service, route: host + path } : null;
-}
-
-function order(one, other) {
-  return one < other ? -1 : one > other ? 1 : 0;
 }

@@ -25,7 +25,7 @@ export class StoreError extends Error {
   }
 
   get needsLogin() {
-    return this.code === 16 || /user name is empty|invalid auth token/i.test(this.message);
+    return this.code === 16 || /user name is empty|invalid auth token|revision of auth store is old/i.test(this.message);
   }
 
   /** Whether the request may have been applied despite the error. */
@@ -34,8 +34,10 @@ export class StoreError extends Error {
   }
 }
 
+export const INVALID_ARGUMENT = 3;
 export const PERMISSION_DENIED = 7;
 export const ABORTED = 10; // a guarded write found another revision than the one that was shown
+export const UNIMPLEMENTED = 12; // the member has no such path
 const DEADLINE_EXCEEDED = 4;
 const UNAVAILABLE = 14;
 /** The base URL of the member that served the page, which may include a reverse proxy's path prefix. */
@@ -44,6 +46,7 @@ const PAGE = 1000;
 const SESSION = "login";
 const RENEW_MS = 60_000; // an unused token expires after 5 minutes
 const TIMEOUT_MS = 15_000;
+const OTHERS_TIMEOUT_MS = 2000;
 const WAITS_MS = [100, 250, 500, 1000, 2000];
 const STREAM_FAILURES = 3; // consecutive failures of a stream after which its data counts as outdated
 const CHECK_FIRST = "Check whether the change was applied before you retry.";
@@ -87,14 +90,9 @@ export class Store extends EventTarget {
       let reply;
       let body;
       try {
-        const headers = { "Content-Type": "application/json", ...(login && { Authorization: login.token }) };
-        reply = await fetch(this.member + path, {
-          method: "POST",
-          headers,
-          body: JSON.stringify(request),
-          signal: AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(signal ? [signal] : [])]),
-        });
-        body = await reply.json();
+        reply = await post(this.member + path, request, login, [AbortSignal.timeout(TIMEOUT_MS), ...(signal ? [signal] : [])]);
+        const isUnknown = reply.status === 404 && !path.startsWith("/v3/"); // every version has the API's paths
+        body = isUnknown ? { code: UNIMPLEMENTED, message: `${path} was not found` } : await reply.json();
       } catch (error) {
         if (signal?.aborted) throw error;
         const finding = this.#find();
@@ -114,6 +112,16 @@ export class Store extends EventTarget {
       if (!again && error.isUncertain) error.message += `. ${CHECK_FIRST}`;
       throw error;
     }
+  }
+
+  /** Sends a read-only request to all other members, and returns the responses of those that succeed in time. */
+  async callOthers(path, request) {
+    const send = async (origin) => {
+      const reply = await post(origin + path, request, this.#login, [AbortSignal.timeout(OTHERS_TIMEOUT_MS)]);
+      return reply.ok ? [await reply.json()] : [];
+    };
+    const origins = this.#others.filter((origin) => origin !== this.member);
+    return (await Promise.all(origins.map((origin) => send(origin).catch(() => [])))).flat();
   }
 
   /** Reads a range. `where` is {key}, {prefix} or {key, end}, as bytes or text. The options are limit, revision, keysOnly,
@@ -336,8 +344,9 @@ export class Store extends EventTarget {
   }
 
   /** Lists a range and then watches it. Returns a function that stops the watch.
-   *  list(kvs, revision) receives all keys that the user may read, and is called again after a compaction or a
-   *  reconnection. A watch is never resumed, because revisions do not reveal whether the store was replaced meanwhile.
+   *  list(kvs, revision, parts) receives all keys that the user may read and their ranges, and is called again after a
+   *  compaction or a reconnection.
+   *  A watch is never resumed, because revisions do not reveal whether the store was replaced meanwhile.
    *  changes(events, revision) receives [{deleted, kv, before}] in order; with `previous`, before is the previous version.
    *  failed(error) is called if the watch stops, for example because the user may not read any of the range.
    *  `past` also replays that many earlier revisions, if available. Their kv.modified is at most the list's revision. */
@@ -368,7 +377,7 @@ export class Store extends EventTarget {
           return read();
         });
         if (closed) return;
-        list(kvs, revision);
+        list(kvs, revision, parts);
         revision = Math.max(oldest, revision + 1 - past) - 1;
       } catch (error) {
         if (!closed) failed(error);
@@ -444,17 +453,24 @@ export class Store extends EventTarget {
 
   /** The parts of a range that the user may read, as [{key, end}]. They are sorted and do not overlap. */
   async readable(where) {
-    const wanted = range(where);
-    if (!this.user) return [where];
+    const spans = await this.permitted("READ");
+    if (!spans) return [where];
+    const parts = spans.map((each) => common(span(range(where)), each)).filter(Boolean);
+    return merged(parts).map(({ key, end }) => ({ key, end: end ?? Uint8Array.of(0) }));
+  }
+
+  /** The keys that the user may "READ" or "WRITE" as [{key, end}], where end is null for the end of all keys. The result
+   *  is null for root, and without a user. */
+  async permitted(type) {
+    if (!this.user) return null;
     const read = (path, request) => this.call(path, request, { again: true });
     const roles = (await read("/v3/auth/user/get", { name: this.user })).roles ?? [];
-    if (roles.includes("root")) return [where];
+    if (roles.includes("root")) return null;
     const replies = await Promise.all(roles.map((role) => read("/v3/auth/role/get", { role })));
-    const permitted = replies
+    return replies
       .flatMap((reply) => reply.perm ?? [])
-      .filter((each) => each.permType !== "WRITE");
-    const parts = permitted.map((each) => common(span(wanted), span(each))).filter(Boolean);
-    return merged(parts).map(({ key, end }) => ({ key, end: end ?? Uint8Array.of(0) }));
+      .filter((each) => [type, "READWRITE"].includes(each.permType ?? "READ"))
+      .map(span);
   }
 
   async login(name, password) {
@@ -521,6 +537,11 @@ export class Store extends EventTarget {
     this.#restartStreams();
     this.dispatchEvent(new Event("state"));
   }
+}
+
+function post(url, request, login, signals) {
+  const headers = { "Content-Type": "application/json", ...(login && { Authorization: login.token }) };
+  return fetch(url, { method: "POST", headers, body: JSON.stringify(request), signal: AbortSignal.any(signals) });
 }
 
 async function answers(origin) {
@@ -630,7 +651,8 @@ export function following(key) {
   return joined([key, Uint8Array.of(0)]);
 }
 
-function range({ key, end, prefix }) {
+/** Returns {key}, {prefix} or {key, end} in the form of the API. */
+export function range({ key, end, prefix }) {
   if (prefix !== undefined) {
     const first = bytes(prefix);
     return { key: base64(first.length ? first : Uint8Array.of(0)), range_end: base64(prefixEnd(first)) };

@@ -1,4 +1,4 @@
-// Compares the versions of a service: their instances, why any are not ready, and their percentage of the traffic.
+// Groups the instances of a service into versions by their tags, and renders each version's part of the requests.
 
 import { h, number } from "./dom.js";
 import { STATES } from "./instances.js";
@@ -6,59 +6,78 @@ import { STATES } from "./instances.js";
 const MOST = 6; // with more groups than this, the tags probably do not denote versions
 const REASONS = 3;
 
-/** Groups a service's instances by their distinguishing tags: [{name, all, ready, percent}], highest percentage first, or
- *  [] if no tag distinguishes them. `share` is the traffic split, {tag, percent}, or undefined. */
-export function versionsOf(instances, share) {
+/** Returns the versions of a service as [{name, all}], or [] if there is nothing to compare. `splitTag` is the tag of
+ *  its traffic split, if it has one. That tag always has a version, even without instances. */
+export function versionsOf(instances, splitTag) {
   const there = instances.filter((one) => one.state !== "gone" && one.state !== "absent");
-  const common = (there[0]?.tags ?? []).filter((tag) => there.every((one) => one.tags.includes(tag)));
-  const groups = new Map();
-  const weightOf = { true: 0, false: 0 }; // total weight of routed instances, by whether they have the split's tag
-  const group = (tags) => {
-    const name = tags.filter((tag) => !common.includes(tag)).join(" ") || "no tag";
-    if (!groups.has(name)) groups.set(name, { name, all: [], ready: 0, weight: 0, isShared: tags.includes(share?.tag) });
-    return groups.get(name);
+  if (!there.length) return [];
+  const common = there[0].tags.filter((tag) => there.every((one) => one.tags.includes(tag)));
+  const nameOf = ({ tags }) => {
+    const own = tags.filter((tag) => !common.includes(tag));
+    return (own.length ? own : tags).toSorted().join(" ") || "no tag";
   };
-  for (const one of there) {
-    const its = group(one.tags);
-    its.all.push(one);
-    if (one.state !== "ready") continue;
-    its.ready += 1;
-    its.weight += one.weight;
-    weightOf[its.isShared] += one.weight;
-  }
-  if (share && there.length && ![...groups.values()].some((each) => each.isShared)) group([share.tag]);
-  const isSplit = share && weightOf.true && weightOf.false;
-  const total = weightOf.true + weightOf.false;
-  for (const each of groups.values()) {
-    const part = each.isShared ? share?.percent : 100 - share?.percent;
-    each.percent = isSplit ? (part * each.weight) / weightOf[each.isShared] : total && (100 * each.weight) / total;
-  }
-  const found = [...groups.values()].sort((one, other) => other.percent - one.percent);
-  return found.length > 1 && found.length <= MOST ? found : [];
+  let groups = Map.groupBy(there, nameOf);
+  if (splitTag === undefined) return groups.size > 1 && groups.size <= MOST ? listed(groups) : [];
+  const hasTag = (one) => one.tags.includes(splitTag);
+  if (groups.size > MOST) groups = Map.groupBy(there, (one) => (hasTag(one) ? splitTag : `not ${splitTag}`));
+  return [...listed(groups), ...(there.some(hasTag) ? [] : [{ name: splitTag, all: [] }])];
 }
 
-/** Renders the versions. choose(name) is called when the user clicks one. */
-export function drawVersions(found, choose) {
-  return found.map((version) => {
-    const unready = version.all.filter((one) => one.state !== "ready");
-    const percent = `${number(Math.round(10 * version.percent) / 10)}%`;
-    return h(
+function listed(groups) {
+  return [...groups].map(([name, all]) => ({ name, all }));
+}
+
+/** Returns what the cards of the versions show, highest percentage first. `fractions` has the part of the requests that
+ *  each instance receives, by ID, or is null if that is unknown. */
+export function summaries(versions, fractions) {
+  const fractionOf = ({ id }) => (Object.hasOwn(fractions, id) ? fractions[id] : 0);
+  return versions
+    .map(({ name, all }) => {
+      const unready = all.filter((one) => one.state !== "ready");
+      return {
+        name,
+        percent: fractions && 100 * all.reduce((sum, one) => sum + fractionOf(one), 0),
+        count: all.length,
+        unreadyCount: unready.length,
+        reasons: unready.slice(0, REASONS).map(({ id, state, answer }) => ({ id, state, answer })),
+      };
+    })
+    .sort((one, other) => other.percent - one.percent);
+}
+
+/** Formats a percentage as kvctl does. Weights are integers, so a split of 10% gives 9.86%, which is shown as 10%. */
+function rounded(percent) {
+  return `${Number(percent.toFixed(percent >= 1 && percent <= 99 ? 0 : 2))}%`;
+}
+
+/** Renders summaries(). `chosen` is the name of the selected version, and choose(name) is called after a click. */
+export function drawVersions(found, { chosen, choose }) {
+  return found.map(({ name, percent, count, unreadyCount, reasons }) =>
+    h(
       "button",
-      { class: "release", onclick: () => choose(version.name), title: `Show the instances of ${version.name}` },
-      h("b", {}, version.name),
-      h("span", { class: "release-share" }, percent, h("small", {}, " of requests")),
-      h("span", { class: "bar" }, h("i", { style: { width: `${version.percent}%` } })),
-      h("small", {}, `${number(version.ready)} of ${number(version.all.length)} ready`),
-      unready
-        .slice(0, REASONS)
-        .map((one) =>
-          h(
-            "small",
-            { class: "release-reason", "data-state": STATES[one.state] ?? "" },
-            `${one.id} ${one.state}${one.answer && one.state !== "draining" ? `: ${one.answer}` : ""}`,
-          ),
+      {
+        class: "release",
+        "aria-pressed": String(name === chosen),
+        onclick: () => choose(name),
+        title: `Show the instances of ${name}`,
+      },
+      h(
+        "span",
+        { class: "release-head" },
+        h("b", {}, name),
+        percent !== null &&
+          h("span", { class: "release-share" }, rounded(percent), h("small", {}, " of requests")),
+      ),
+      percent !== null && h("span", { class: "bar" }, h("i", { style: { width: `${percent}%` } })),
+      h("small", {}, `${number(count - unreadyCount)} of ${number(count)} ready`),
+      reasons.map(({ id, state, answer }) =>
+        h(
+          "small",
+          { class: "release-reason", "data-state": STATES[state] ?? "" },
+          `${id} ${state}${answer && state !== "draining" ? `: ${answer}` : ""}`,
         ),
-      unready.length > REASONS && h("small", {}, `and ${number(unready.length - REASONS)} more`),
-    );
-  });
+      ),
+      unreadyCount > REASONS && h("small", {}, `and ${number(unreadyCount - REASONS)} more`),
+    ),
+  );
 }
