@@ -44,6 +44,17 @@ async def test_only_the_browser_may_cache_a_private_response(framing, sent, expe
             assert "9" not in response.headers.values() and "max-age=9" not in response.headers.values()
 
 
+@pytest.mark.parametrize(
+    ("sent", "expected"), [(b"", b""), (b"Cache-Control: public, no-cache\r\n", b"private, no-cache")]
+)
+async def test_a_revalidation_keeps_the_directives_that_the_browser_has_stored(sent, expected):
+    async with local_proxy(raw_responder(b"HTTP/1.1 304 Not Modified\r\n" + sent + b"\r\n")) as local:
+        local.announce("a", local.instances["a"].address, access=Access(("127.0.0.1",)))
+        response = await local.exchange(request())
+    assert response.startswith(b"HTTP/1.1 304")
+    assert response.partition(b"Cache-Control: ")[2].partition(b"\r\n")[0] == expected
+
+
 async def show_target(incoming):
     return web.Response(text=incoming.raw_path)
 
