@@ -99,6 +99,11 @@ class LeaseClock:
         now = self._now()
         return now < self._lagging_until or now - self._ticked_at > self._interval_s + self._tolerated_s
 
+    @property
+    def has_quorum(self) -> bool:
+        """Whether this member has just heard from a quorum. After a lag, it may have read old messages instead."""
+        return not self.has_lagged and self._without_quorum_s(self._now()) <= self._tolerated_s
+
     def note_request(self) -> None:
         """Records that this member has received or answered a request on which a renewal depends. If the event loop has
         just lagged, that lag has delayed the request, and is reported."""
