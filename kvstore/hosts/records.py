@@ -27,6 +27,8 @@ CLUSTER_KEY, SETTINGS_KEY = f"{ROOT}cluster", f"{ROOT}settings"
 RECORDS, STATUSES, TOKENS = f"{ROOT}records/", f"{ROOT}status/", f"{ROOT}tokens/"
 ISSUED, PRIVATE = f"{ROOT}issued/", f"{ROOT}private/"
 REMOVED_KEY, MEMBER_LISTS = f"{ROOT}removed", f"{ROOT}members/"
+WITHOUT_STATUSES = (CLUSTER_KEY, SETTINGS_KEY, REMOVED_KEY, RECORDS, TOKENS, ISSUED, PRIVATE, MEMBER_LISTS)
+"""All other keys and prefixes under ROOT."""
 FORMAT = 1
 PLAIN, MEMBER = "plain", "member"
 _UNPRIVILEGED = ("host", "proxy", "announcer", "router")

@@ -6,7 +6,8 @@ import time
 from collections.abc import Iterable, Mapping
 
 from kvstore import client as aio
-from kvstore.client.results import RangeResult
+from kvstore.client.requests import prefix_end
+from kvstore.client.results import RangeResult, TxnResult
 from kvstore.client.rpc import methods
 from kvstore.hosts import rotation
 from kvstore.hosts.records import (
@@ -15,6 +16,7 @@ from kvstore.hosts.records import (
     RECORDS,
     ROOT,
     SETTINGS_KEY,
+    STATUSES,
     Fleet,
     Host,
     encode_settings,
@@ -29,9 +31,19 @@ async def load(client: aio.Client) -> Fleet:
     return Fleet.parse(((kv.key, kv.value) for kv in result.kvs), result.header.revision)
 
 
+async def load_without_statuses(client: aio.Client) -> Fleet:
+    """Returns everything but the hosts' statuses, which are half of the keys."""
+    after_statuses, after_root = (prefix_end(key.encode()) for key in (STATUSES, ROOT))
+    reads = [aio.Op.get(ROOT, range_end=STATUSES), aio.Op.get(after_statuses, range_end=after_root)]
+    return _fleet_of(await client.txn(success=reads))
+
+
 async def load_host(client: aio.Client, host_id: str) -> Fleet:
     """Returns the cluster, the settings, the private values and the record of one host."""
-    result = await client.txn(success=_reads([RECORDS + host_id]))
+    return _fleet_of(await client.txn(success=_reads([RECORDS + host_id])))
+
+
+def _fleet_of(result: TxnResult) -> Fleet:
     kvs = (kv for each in result.responses if isinstance(each, RangeResult) for kv in each.kvs)
     return Fleet.parse(((kv.key, kv.value) for kv in kvs), result.header.revision)
 

@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable
 from typing import Final
 
+from kvstore.hosts.records import STATUSES
 from kvstore.shared import instance
 
 INSTANCES_PER_REPLACEMENT: Final = 6
 """A service needs one replacement for this many instances. If the other instances are only cut off from the store, the
 replacements get up to this many times their usual load."""
+STATUS_ROOT: Final = STATUSES.encode()
 _ROOT: Final = instance.ROOT.encode()
 _SLASHES_PER_KEY: Final = _ROOT.count(b"/") + 1
 
@@ -27,10 +29,10 @@ def no_role(key: bytes) -> Hashable:
 
 
 def instance_key(keys: Iterable[bytes]) -> bytes:
-    """Returns the instance's key among the keys of its lease, or b"" if there is none. The lease may also have the
-    instance's drain key, or keys for Traefik."""
+    """Returns the key of an instance or of a host's status among the keys of its lease, or b"" if there is none. The
+    lease may also have the instance's drain key."""
     for key in keys:
-        if key.startswith(_ROOT) and key.count(b"/") == _SLASHES_PER_KEY:
+        if (key.startswith(_ROOT) and key.count(b"/") == _SLASHES_PER_KEY) or key.startswith(STATUS_ROOT):
             return key
     return b""
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Iterable
 from dataclasses import replace
@@ -22,6 +23,7 @@ from kvstore.shared.srv_records import secure
 from kvstore.up import unit_identities
 from kvstore.up.agent import view as views
 from kvstore.up.agent.health import FOLLOW, Health
+from kvstore.up.agent.jobs import LARGE_FLEET_FACTOR
 from kvstore.up.agent.presence import Presence
 from kvstore.up.agent.view import View
 from kvstore.up.files import HostFiles
@@ -104,15 +106,15 @@ class ManagedFollower(Follower):
     def __init__(self, files: HostFiles, certs: Path, health: Health, presence: Presence) -> None:
         super().__init__(files, certs)
         self._health, self._presence = health, presence
-        self._probe_due_at = 0.0
+        self._probed_at = -math.inf
 
     async def follow(self, client: Client, state: HostState, supervisor: dict[str, Any]) -> View | None:
-        files, is_probe_due = self._files, time.monotonic() >= self._probe_due_at
+        files, is_probe_due = self._files, self._is_probe_due(state)
         if is_probe_due:
             await self._probe_members(state)
         view = await self._view(client, state)
         if is_probe_due:  # A host that cannot follow its cluster probes in every round.
-            self._probe_due_at = time.monotonic() + (MEMBER_PROBE_S if state.member else PROBE_S)
+            self._probed_at = time.monotonic()
         if state != files.state():  # `kvctl host adopt` has written newer files meanwhile.
             return None
         cluster = view.fleet.managed()
@@ -144,7 +146,7 @@ class ManagedFollower(Follower):
             status = self._status(state, view, supervisor)
             is_healthy = not self._health.has_failures
             self._presence.observe(view.status)
-            await self._presence.report(client, state.id, status)
+            await self._presence.report(state.id, status)
             if self._presence.has_twin:
                 raise Unavailable(
                     "another host runs with a copy of this host's directory; empty the copy, and join it with a token"
@@ -156,10 +158,20 @@ class ManagedFollower(Follower):
         return None
 
     async def probe_if_due(self, client: Client, state: HostState) -> None:
-        if time.monotonic() >= self._probe_due_at:
+        if self._is_probe_due(state):
             # Only member hosts keep their connections, because they are few and probe often.
             await self._probe_members(state, client if state.member else None)
-            self._probe_due_at = time.monotonic() + (MEMBER_PROBE_S if state.member else PROBE_S)
+            self._probed_at = time.monotonic()
+
+    def _is_probe_due(self, state: HostState) -> bool:
+        period_s = MEMBER_PROBE_S if state.member else PROBE_S
+        if (
+            not state.member
+            and self._presence.is_fleet_large
+            and not (self._health.has_failures or self._health.findings)
+        ):
+            period_s *= LARGE_FLEET_FACTOR
+        return time.monotonic() >= self._probed_at + period_s
 
     async def _read(self, client: Client, state: HostState) -> View:
         return await views.read_managed(client, state)

@@ -21,6 +21,9 @@ from kvstore.up.agent.health import Health
 
 RECONCILE_S = 60.0
 """The most seconds between two reads, as a safety net for changes that cause no event."""
+LARGE_FLEET_FACTOR = 10
+"""A healthy plain host of a large fleet reads and probes this many times less often. Each probe needs a TLS handshake
+with every member."""
 TICK_S = 1.0
 """The seconds between two looks at the host's own state, which cost no request."""
 SPREAD_S = 0.4
@@ -39,6 +42,7 @@ class Job:
     name: str  # completes the words "cannot …"
     run: Callable[[], Awaitable[int | None]]  # returns the revision that it has read, or None if work is left
     keys: Sequence[str]
+    alerts: Sequence[str] = ()  # see Changes
     files: Sequence[Path] = ()
     period_s: float
     poll: Callable[[Changes], Awaitable[bool]]  # returns at each tick whether anything else needs a run
@@ -50,7 +54,7 @@ async def run_job(
     job: Job, client: Client, health: Health, is_wanted: Callable[[], bool] = lambda: True
 ) -> None:
     """Runs the job whenever it is due, and records its failures. `is_wanted` is asked before each run."""
-    changes = Changes(client, job.keys, job.wake)
+    changes = Changes(client, job.keys, job.wake, job.alerts)
     try:
         while is_wanted():
             stamps, revision = list(map(_stamp, job.files)), None
@@ -103,10 +107,18 @@ def _stamp(path: Path) -> object:
 
 
 class Changes:
-    """Watches keys, of which those that end with a slash are prefixes. Each change sets the event `wake`."""
+    """Watches keys, of which those that end with a slash are prefixes. Each change sets the event `wake`.
+    A deletion under one of the prefixes in `alerts` only updates `changed_at`."""
 
-    def __init__(self, client: Client, keys: Iterable[str], wake: asyncio.Event | None = None) -> None:
-        self._client, self._keys, self._wake = client, list(keys), wake or asyncio.Event()
+    def __init__(
+        self,
+        client: Client,
+        keys: Iterable[str],
+        wake: asyncio.Event | None = None,
+        alerts: Sequence[str] = (),
+    ) -> None:
+        self._client, self._keys, self._wake = client, [*keys, *alerts], wake or asyncio.Event()
+        self._alerts = alerts
         self._watches: dict[Watch, asyncio.Task[None]] = {}
         self._endpoint = client.caller.choice.pinned
         self._read_revision = self._changed_revision = 0
@@ -124,9 +136,12 @@ class Changes:
             self._endpoint, self._changed_revision = self._client.caller.choice.pinned, 0
             self.changed_at = time.monotonic()
             for key in self._keys:
-                watch = self._client.watch(key, prefix=key.endswith("/"), start_revision=revision + 1)
+                is_alert = key in self._alerts
+                watch = self._client.watch(
+                    key, prefix=key.endswith("/"), start_revision=revision + 1, no_put=is_alert
+                )
                 watch.on_resumed = end_on_resume
-                self._watches[watch] = asyncio.create_task(self._read(watch))
+                self._watches[watch] = asyncio.create_task(self._read(watch, is_alert))
         self._read_revision = revision
 
     async def stop(self) -> None:
@@ -147,11 +162,12 @@ class Changes:
             for watch, task in self._watches.items()
         )
 
-    async def _read(self, watch: Watch) -> None:
+    async def _read(self, watch: Watch, is_alert: bool) -> None:
         with contextlib.suppress(ClientError, Resumed):  # The job's next run reports a lasting error.
             async with watch:
                 async for batch in watch:
                     if batch.events:
-                        self._changed_revision = max(self._changed_revision, batch.revision)
                         self.changed_at = time.monotonic()
+                    if batch.events and not is_alert:
+                        self._changed_revision = max(self._changed_revision, batch.revision)
                         self._wake.set()

@@ -23,7 +23,7 @@ from kvstore.up import layout
 from kvstore.up.agent import findings
 from kvstore.up.agent.follower import Follower, ManagedFollower
 from kvstore.up.agent.health import FOLLOW, Health
-from kvstore.up.agent.jobs import RECONCILE_S, Changes, Job, run_job, until_tick_s
+from kvstore.up.agent.jobs import LARGE_FLEET_FACTOR, RECONCILE_S, Changes, Job, run_job, until_tick_s
 from kvstore.up.agent.member_news import Subscriber
 from kvstore.up.agent.presence import Presence
 from kvstore.up.agent.view import View, followed_keys, following_client
@@ -50,7 +50,7 @@ class Agent:
 
     def __init__(self, path: Path, *, has_own_process: bool) -> None:
         self.files, self._has_own_process = HostFiles(path), has_own_process
-        self.health, self.presence = Health(), Presence()
+        self.health = Health()
         self.has_followed = False
 
     async def run(self) -> None:
@@ -82,18 +82,19 @@ class Agent:
         files = self.files
         first, host = files.state(), identify(files.path)
         certs = Path(host.identity(ANNOUNCER_USER))
-        follower = Follower(files, certs)
-        if isinstance(host, Managed):
-            follower = ManagedFollower(files, certs, self.health, self.presence)
         async with contextlib.AsyncExitStack() as stack:
             client = await stack.enter_async_context(following_client(files, certs))
+            follower, presence = Follower(files, certs), Presence(client)
+            stack.push_async_callback(presence.suspend)
+            if isinstance(host, Managed):
+                follower = ManagedFollower(files, certs, self.health, presence)
             if first.member:
                 from kvstore.up.agent.member_duties import MemberDuties
 
                 duties = asyncio.create_task(MemberDuties(files, first, self.health).run())
                 stack.push_async_callback(asyncio.wait, [duties])
                 stack.callback(duties.cancel)
-            rounds = _Rounds(self, client, host, first, follower)
+            rounds = _Rounds(self, client, host, first, follower, presence)
             stack.push_async_callback(rounds.members.stop)
             await run_job(rounds.job(), client, self.health, rounds.has_same_role)
 
@@ -104,15 +105,22 @@ class _Rounds:
     _view: View  # what the last round has read; set before the first poll
 
     def __init__(
-        self, agent: Agent, client: Client, host: Host, state: HostState, follower: Follower
+        self,
+        agent: Agent,
+        client: Client,
+        host: Host,
+        state: HostState,
+        follower: Follower,
+        presence: Presence,
     ) -> None:
+        self._presence = presence
         self._agent, self._files, self._health = agent, agent.files, agent.health
         self._client, self._host, self._state, self._follower = client, host, state, follower
         self._wake = asyncio.Event()
         self.members = Subscriber(client, self._wake)
         self._supervisor: dict[str, Any] = {}
         self._reported: list[str] = []
-        self._inspected_at, self._had_address = 0.0, False
+        self._followed_at, self._inspected_at, self._had_address = 0.0, 0.0, False
 
     def job(self) -> Job:
         # The supervisor changes its lock file as soon as a part, the archive or a member's link fails.
@@ -121,7 +129,7 @@ class _Rounds:
             name=FOLLOW,
             keys=followed_keys(self._state.id),
             files=[self._files.path / name for name in names],
-            period_s=RECONCILE_S,
+            period_s=LARGE_FLEET_FACTOR * RECONCILE_S,
             poll=self._poll,
             run=self._run,
             retry_s=lambda: ROUND_S * random.uniform(0.8, 1.2),
@@ -140,7 +148,9 @@ class _Rounds:
         self._inspect()
         with self._health.attempt(FOLLOW):
             view = await self._follower.follow(self._client, self._state, self._supervisor)
-            self._agent.has_followed = True
+            self._agent.has_followed, self._followed_at = True, time.monotonic()
+        if self._health.is_failing(FOLLOW):  # The stored status is no longer true.
+            await self._presence.suspend()
         with self._health.attempt("join the cluster"):
             if await self._clear_away_member():
                 await self._join()
@@ -163,9 +173,13 @@ class _Rounds:
                     await client.members()
                     return True
                 is_current = await self.members.is_current(self._view.members)
-                return not (is_current and await self._agent.presence.lease.renew(client))
+                return not (is_current and self._presence.is_renewing) or self._is_read_due()
         except TimeoutError:
             raise Unavailable(f"{self._view.endpoint} has stopped responding") from None
+
+    def _is_read_due(self) -> bool:
+        may_wait = self._presence.is_fleet_large and not self._state.member
+        return not may_wait and time.monotonic() >= self._followed_at + RECONCILE_S
 
     async def _has_host_changed(self) -> bool:
         """Returns whether the host has a failure or other findings than it has reported, or has lost its address."""

@@ -14,7 +14,7 @@ from typing import Any
 
 from kvstore.client import Client
 from kvstore.hosts import quorum, store, users
-from kvstore.hosts.records import ROOT, Unavailable
+from kvstore.hosts.records import STATUSES, WITHOUT_STATUSES, Unavailable
 from kvstore.hosts.registrar import Registrar
 from kvstore.shared.path_checks import exists
 from kvstore.up import layout, status
@@ -52,7 +52,9 @@ def _upkeep(client: Client, registrar: Registrar) -> Job:
         is_alert = time.monotonic() < changes.changed_at + ALERT_S
         return is_alert and await users.revoked(client) != registrar.revoked
 
-    return Job(name="maintain the host records", keys=[ROOT], period_s=RECONCILE_S, poll=poll, run=run)
+    # Status keys change far too often in a large fleet. On a full store, a removal deletes one as its only event.
+    name = "maintain the host records"
+    return Job(name=name, keys=WITHOUT_STATUSES, alerts=[STATUSES], period_s=RECONCILE_S, poll=poll, run=run)
 
 
 class MemberDuties:

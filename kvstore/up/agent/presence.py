@@ -1,73 +1,109 @@
-"""Keeps a host's status key in the store for as long as its agent runs."""
+"""Keeps a host's status key in the store for as long as its agent follows the cluster.
+
+The key is announced like an instance, so it gets the cheap renewals, the longer TTL in a large fleet, and the expiry
+hold in an outage. It is never withdrawn, so that a restart does not make the host absent.
+"""
 
 from __future__ import annotations
 
-import math
+import asyncio
+import contextlib
 import time
+from typing import NamedTuple
 
-from kvstore.client import Client
-from kvstore.client.errors import LeaseNotFound
+from kvstore.client import Client, ClientError
+from kvstore.client.errors import InstanceTaken, RequestTimeout
 from kvstore.client.results import KeyValue
+from kvstore.client.threads.cancellation import stop
 from kvstore.hosts.records import STATUSES, HostStatus
+from kvstore.pb.readiness_pb2 import AnnounceResponse
+from kvstore.services.readiness.retry_backoff import store_backoff
+from kvstore.services.readiness.stream_keeper import StreamKeeper
+from kvstore.services.readiness.stream_machine import State
 
 TTL_S = 15
 """The seconds after which a silent host counts as absent. A restart takes less."""
-RENEWAL_S = 5.9
-"""The least seconds between two renewals. A caller that checks every second survives an outage of half of the TTL."""
 
 
-class Lease:
-    """A lease that is renewed when its owner asks. Its ID is 0 while there is none. Methods raise ClientError."""
-
-    def __init__(self) -> None:
-        self.id, self.renewed_at = 0, 0.0
-
-    async def grant(self, client: Client) -> None:
-        self.id, self.renewed_at = (await client.lease_grant(TTL_S)).id, time.monotonic()
-
-    async def renew(self, client: Client) -> bool:
-        """Renews the lease when that is due. Returns False if there is no lease anymore."""
-        if self.id and (now := time.monotonic()) - self.renewed_at >= RENEWAL_S:
-            try:
-                await client.lease_keep_alive_once(self.id)
-                self.renewed_at = now
-            except LeaseNotFound:
-                self.id = 0
-        return bool(self.id)
+class _Status(NamedTuple):
+    key: bytes
+    value: bytes
 
 
-class Presence:
-    """The status key and its lease."""
+class Presence(StreamKeeper[_Status]):
+    """The status key and its lease. It is renewed from report() until suspend()."""
 
-    def __init__(self) -> None:
-        self.lease, self._written_lease = Lease(), 0
-        self._status: HostStatus | None = None
+    def __init__(self, client: Client) -> None:
+        super().__init__(client, 1000 * TTL_S, 1000 * TTL_S, lambda status: status.value, take_over=True)
+        self._task: asyncio.Task[None] | None = None
+        self._pauses = store_backoff(TTL_S)
+        self._error: ClientError | None = None  # since the last response
+        self._progressed = asyncio.Event()
+        self._revision = 0  # of the last announcement
         self._is_shared_until = 0.0
-        self._is_overwritten = False
 
     @property
     def has_twin(self) -> bool:
         """Whether another process has recently overwritten the status, which takes a copy of this host's identity."""
         return time.monotonic() < self._is_shared_until
 
-    def observe(self, stored: KeyValue | None) -> None:
-        """Takes the status key as a quorum has just returned it. report() replaces a key that is not this process's."""
-        if stored and stored.lease != self.lease.id == self._written_lease != 0:
-            self._is_overwritten = True
-        written = (self._status.encode(), self.lease.id) if self._status else None
-        if not stored or (stored.value, stored.lease) != written:
-            self._status = None
+    @property
+    def is_renewing(self) -> bool:
+        return self._task is not None and not self._task.done() and self._error is None
 
-    async def report(self, client: Client, host_id: str, status: HostStatus) -> None:
-        """Writes the status if the store has another one, and renews the lease when it is due. Raises ClientError."""
-        if status != self._status:
-            self.lease.renewed_at = -math.inf  # The lease may have been revoked.
-        if not await self.lease.renew(client):
-            await self.lease.grant(client)
-            self._status = None
-        elif self._is_overwritten:
+    @property
+    def is_fleet_large(self) -> bool:
+        """Whether the store has so much to do that it has extended the TTL."""
+        return self._machine.granted_ttl_ms > self._ttl_ms
+
+    def observe(self, stored: KeyValue | None) -> None:
+        """Takes the status key as a quorum has just returned it, and replaces a key that is not this process's."""
+        machine = self._machine
+        if stored and stored.lease not in (0, machine.lease_id) and stored.mod_revision > self._revision > 0:
             self._is_shared_until = time.monotonic() + TTL_S
-        self._is_overwritten = False
-        if status != self._status:
-            await client.put(STATUSES + host_id, status.encode(), lease=self.lease.id)
-            self._status, self._written_lease = status, self.lease.id
+        written = machine.announced and (machine.announced.value, machine.lease_id)
+        if written and (not stored or (stored.value, stored.lease) != written):
+            self._send(machine.take_over())
+
+    async def report(self, host_id: str, status: HostStatus) -> None:
+        """Returns once the store has this status. Raises ClientError."""
+        machine, self._error = self._machine, None
+        self._send(machine.want(_Status((STATUSES + host_id).encode(), status.encode())))
+        if self._task is None or self._task.done():
+            await self.suspend()
+            self._task = asyncio.create_task(self._run())
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._caller.settings.timeout_s):
+                while self._error is None:
+                    if machine.state in (State.HELD, State.RENEWING) and machine.announced == machine.wanted:
+                        return
+                    self._progressed.clear()
+                    await self._progressed.wait()
+        raise self._error or RequestTimeout("the store does not confirm the status in time")
+
+    async def suspend(self) -> None:
+        """Stops renewing the key, which then expires unless report() is called again."""
+        task, self._task = self._task, None
+        if task is not None and task.done():
+            task.result()
+        elif task is not None:
+            await stop(task)
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                await self._keep()
+            except InstanceTaken:  # The lease was lost, and the key has another one.
+                self._machine.take_over()
+
+    async def _pause(self, error: ClientError) -> None:
+        self._error = error
+        self._progressed.set()
+        await asyncio.sleep(self._pauses.next_s())
+
+    def _on_response(self, state: State, response: AnnounceResponse, announcing: _Status | None) -> None:
+        if response.kind == AnnounceResponse.ANNOUNCED:
+            self._revision = response.header.revision
+            self._pauses = store_backoff(self._machine.granted_ttl_ms / 1000)
+        self._error = None
+        self._progressed.set()

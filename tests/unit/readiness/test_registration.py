@@ -13,7 +13,8 @@ from kvstore.client.errors import RequestTimeout
 from kvstore.client.rpc.caller import Caller
 from kvstore.services.readiness import own_address, retry_backoff
 from kvstore.services.readiness.registration import Registration
-from kvstore.services.readiness.streamed import StreamRegistration, renewal_interval_s, renewal_pause_s
+from kvstore.services.readiness.stream_keeper import renewal_interval_s, renewal_pause_s
+from kvstore.services.readiness.streamed import StreamRegistration
 from kvstore.services.readiness.terms import Terms
 from kvstore.shared.backoff import Backoff
 from kvstore.shared.instance import Instance, at_host, default_id

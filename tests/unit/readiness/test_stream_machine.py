@@ -21,7 +21,7 @@ from kvstore.pb.readiness_pb2 import AnnounceResponse
 from kvstore.services.readiness.stream_machine import MAX_PATIENCE, Conflict, State, StreamMachine
 from kvstore.services.readiness.taken_names import FreeName, SharedName
 from kvstore.services.readiness.terms import LINGERING
-from kvstore.shared.instance import Instance, decode
+from kvstore.shared.instance import Instance, decode, encode
 from kvstore.shared.instance import State as InstanceState
 
 LEASE_ID, TTL_MS, GRACE_MS, LINGER_MS = 7, 2000, 500, 30_000
@@ -33,7 +33,7 @@ FAILURES = (ConnectionLost, RequestTimeout, NoLeader, InvalidAuthToken)
 
 
 def new_machine(take_over=False):
-    return StreamMachine(LEASE_ID, TTL_MS, GRACE_MS, take_over=take_over)
+    return StreamMachine(LEASE_ID, TTL_MS, GRACE_MS, encode, take_over=take_over)
 
 
 class World:

@@ -14,7 +14,7 @@ from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, MemberRecord
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse, FenceRequest, Withdraw
 from kvstore.services.readiness.stream_machine import State, StreamMachine
 from kvstore.shared.author import NOBODY
-from kvstore.shared.instance import Instance, decode
+from kvstore.shared.instance import Instance, decode, encode
 
 ANNOUNCE, FENCE = "/kvstore.v1.Readiness/Announce", "/kvstore.v1.Readiness/Fence"
 LEASE = 9
@@ -40,7 +40,7 @@ class World:
     """A real announcer's state machine, the real service and the real state, with a log that the test controls."""
 
     def __init__(self, api):
-        self.api, self.machine = api, StreamMachine(LEASE, 2000, 500, take_over=False)
+        self.api, self.machine = api, StreamMachine(LEASE, 2000, 500, encode, take_over=False)
         self.delayed = []  # functions that deliver what was delayed
 
     def take_batch(self):
