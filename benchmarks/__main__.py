@@ -26,6 +26,7 @@ from benchmarks.cases.workloads import client, compaction, defrag, kubernetes, l
 from benchmarks.harness import place
 from benchmarks.harness.bench import Bench
 from benchmarks.harness.load import LoadFailed
+from benchmarks.harness.openssl import use_own_configuration
 from benchmarks.harness.raw_client import CallFailed
 from benchmarks.reports import publication, report
 from benchmarks.reports.report import COMPILED, UNCOMPILED
@@ -161,4 +162,5 @@ def main():
 
 
 if __name__ == "__main__":
+    use_own_configuration()
     sys.exit(main())

@@ -147,7 +147,7 @@ def test_simulated_hosts_receive_changes_and_only_healthy_instances_count_as_los
     require_namespaces()
     require_program("nft")
     command = "benchmarks.cases.hosts.simulated 2 --instances=2 --processes=1 --build=. --seconds=0.5"
-    command += " --pause=0.3 --events"
+    command += " --pause=0.3 --idle=0.5 --events"
     events = ["idle", "deploy", "dead-host", "outage-3"]
     output = run_python("-m", *command.split(), *events, status=1)
     rows = {name: cells for name, *cells in map(str.split, output.splitlines())}

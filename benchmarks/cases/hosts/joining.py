@@ -31,6 +31,7 @@ from typing import NamedTuple
 
 from benchmarks.cases.hosts.real.events import EVENTS
 from benchmarks.cases.hosts.real.fleet import MEMBER_COUNT, Fleet
+from benchmarks.harness.openssl import use_own_configuration
 from tools.launcher.hosts import isolate, make_bridge
 
 MODULE = "benchmarks.cases.hosts.joining"
@@ -185,4 +186,5 @@ def main():
 
 
 if __name__ == "__main__":
+    use_own_configuration()
     main()

@@ -37,6 +37,7 @@ from benchmarks.cases.cpu import cpu_s
 from benchmarks.cases.routed.proxies import measured_kvctl
 from benchmarks.cases.routed.ready import GROUP, HOST
 from benchmarks.harness.bench import Bench
+from benchmarks.harness.openssl import use_own_configuration
 from benchmarks.reports.figures import KVSTORE, Figure
 from tools.launcher.hosts import OWN_NAMESPACES, run_shell
 from tools.launcher.pebble import Pebble, running_pebble
@@ -267,6 +268,7 @@ async def measure(bench: Bench) -> list[Figure]:
 
 
 if __name__ == "__main__":
+    use_own_configuration()
     if os.getpid() != 1:
         sys.exit("this module needs its own namespaces: run `python -m benchmarks container`")
     main(int(sys.argv[1]), sys.argv[2:])

@@ -126,5 +126,3 @@ EVENTS = {
     "slow": _slow,
     "dead-quarter": partial(_die, 0.25),
 }
-OUTLASTS_PRESENCE = {"outage-12"}
-"""The events in which status keys may expire. Their ordinary leases survive an outage of only half of their TTL."""

@@ -11,16 +11,20 @@ from tools.launcher.hosts import CLIENT_ADDRESS, run_shell
 from tools.launcher.process import Process, ProgramFailed
 
 SOURCE = Path(__file__).parents[4]
+CLIENT_PORT = 2379
 
 
 class LoadGenerator:
-    """The simulated hosts of a fleet, which run the fleet's build. `stack` stops them."""
+    """The simulated hosts of a fleet. `leader` is the leader's address, and `stack` stops them."""
 
-    def __init__(self, fleet, options, directory, stack):
-        endpoints = [host.address for host in fleet.members]
-        certs = str(fleet.members[0].path / "identity/admin")
-        environment = fleet.environment | {"PYTHONPATH": f"{fleet.environment['PYTHONPATH']}:{SOURCE}"}
-        settings = {"env": environment, "start_new_session": True}  # The kernel shares CPU time by session.
+    def __init__(self, fleet, options, directory, stack, *, leader, port=CLIENT_PORT, etcd_ttl_ms=0):
+        addresses = sorted((host.address for host in fleet.members), key=lambda address: address != leader)
+        endpoints, certs = (
+            [(address, port) for address in addresses],
+            str(fleet.members[0].path / "identity/admin"),
+        )
+        # The kernel shares CPU time by session.
+        settings = {"env": fleet.environment | {"PYTHONPATH": str(SOURCE)}, "start_new_session": True}
         run_shell(f"ip route add local {worker.NETWORK} dev lo")
         for host in fleet.members:
             host.shell(f"ip route add {worker.NETWORK} via {CLIENT_ADDRESS}")
@@ -29,7 +33,11 @@ class LoadGenerator:
             name, numbers = f"worker{first}", list(range(first, options.hosts, options.processes))
             command = [sys.executable, "-P", "-m", worker.__name__]
             process = Process(name, "", command, directory / f"{name}.log", options=settings)
-            process.start(json.dumps([endpoints, certs, numbers, options.instances]))
+            proxies = [number for number in numbers if number >= options.hosts - options.proxies]
+            plan = worker.Plan(
+                endpoints, certs, numbers, proxies, options.instances, options.status_lease, etcd_ttl_ms
+            )
+            process.start(json.dumps(plan))
             stack.callback(process.close)
             self.processes.append(process)
 

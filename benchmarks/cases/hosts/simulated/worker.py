@@ -1,49 +1,54 @@
-"""One process of the load generator, which simulates hosts with the product's client, presence and registration.
+"""One process of the load generator, which runs the processes of many simulated hosts (clients.py).
 
-Its argument is a JSON list of the arguments of main(). It prints a Report every REPORT_S. The hosts start their watches
-after SIGUSR1, because a few processes could not decode every host's copy of every first registration.
+Its argument is a Plan in JSON. It prints a Report every REPORT_S. The proxies and the agents' periodic requests start
+after SIGUSR1, because a fleet grows far more slowly than the benchmark starts it.
 """
 
 import asyncio
-import contextlib
 import gc
 import json
-import logging
-import random
 import signal
 import sys
 import time
-from contextvars import ContextVar
 from dataclasses import astuple, dataclass
+from functools import partial
 from ipaddress import IPv4Network
+from typing import NamedTuple
 
 import uvloop
 
-from kvstore.client import Client, ClientError
-from kvstore.client.transport import dial
-from kvstore.hosts.records import HostStatus
-from kvstore.services.readiness import streamed
-from kvstore.services.readiness.registration import Registration
-from kvstore.services.readiness.streamed import renewal_pause_s
-from kvstore.shared.instance import ROOT, Instance
-from kvstore.up.agent.presence import Presence
+from benchmarks.cases.hosts.simulated.clients import Announcer, LeaseHolder, Proxy, Record, follow_cluster
+from benchmarks.cases.hosts.simulated.link import Link
+from kvstore.client.tls import from_directory
+from kvstore.hosts.records import STATUSES, HostStatus
+from kvstore.shared.instance import Instance, encode
+from kvstore.up.agent import presence
 from kvstore.version import VERSION
 from tools.launcher.hosts import CLIENT_ADDRESS
 
 NAME = "simulated-"
 """The prefix of the names of all simulated hosts and of their services."""
-TTL_MS = 2000
-"""The default of `kvctl announce --ttl`. A cluster with many instances raises it."""
+TTL_MS, GRACE_MS = 2000, 500
+"""The defaults of `kvctl announce`. A cluster with many instances raises the TTL."""
 HOSTS_PER_SERVICE = 5
 CONCURRENT_STARTS = 4
 """The number of hosts that start concurrently, so that the fleet grows only as fast as the cores allow."""
-REPORT_S = 0.1
-RENEWAL_PHASE = ContextVar("RENEWAL_PHASE")
-"""The phase of a host's renewals. With the product's one phase per process, hundreds of hosts would renew together,
-which costs the members less than a real fleet does."""
+START_POLL_S = 0.01
+REPORT_S = 0.2
 NETWORK = IPv4Network("10.78.0.0/16")
 """The source addresses of the simulated hosts. The members tell hosts apart by these addresses."""
-SOURCE_ADDRESS = ContextVar("SOURCE_ADDRESS")
+
+
+class Plan(NamedTuple):
+    """What a worker simulates."""
+
+    endpoints: list[tuple[str, int]]  # the leader's first
+    certs: str
+    numbers: list[int]  # of the hosts
+    proxy_numbers: list[int]
+    instance_count: int  # per host
+    has_status_lease: bool  # whether the status key has an ordinary lease
+    etcd_ttl_ms: int  # if it is above 0, the store is etcd, and each instance has a lease with this TTL
 
 
 @dataclass
@@ -53,8 +58,9 @@ class Report:
     at_s: float = 0.0  # on the monotonic clock
     lag_s: float = 0.0  # how late the event loop has run the timer of this report
     started: int = 0  # hosts that have registered all their instances
-    watching: int = 0  # hosts whose watch is connected
-    events: int = 0  # watch events that the hosts have received so far
+    watching: int = 0  # proxies whose watch is connected
+    events: int = 0  # frames with watch events that the proxies have received so far
+    renewals: int = 0  # responses that the announcers and agents have received so far
     answered_at_s: float = 0.0  # every announcer has received a response since this time
 
 
@@ -63,75 +69,63 @@ def source_address(number):
     return str(NETWORK[number + 1])
 
 
-def instrument():
-    """Gives each host its own source address and renewal phase. Returns a dictionary that always has the time of the
-    latest response to each announcer."""
-    keep_alive, receive, answered_at_s = dial.keep_alive, streamed.StreamRegistration._receive, {}
-
-    def bind_and_keep_alive(sock):
-        sock.bind((SOURCE_ADDRESS.get(), 0))
-        keep_alive(sock)
-
-    def record_and_receive(registration, response):
-        answered_at_s[registration] = time.monotonic()
-        receive(registration, response)
-
-    dial.keep_alive, streamed.StreamRegistration._receive = bind_and_keep_alive, record_and_receive
-    streamed.renewal_pause_s = lambda interval_s, now: renewal_pause_s(interval_s, now, RENEWAL_PHASE.get())
-    return answered_at_s
+def instances_of(number, count):
+    """Returns the instances of a host."""
+    name, address = f"{NAME}{number}", f"{CLIENT_ADDRESS}:{10_000 + number}"
+    return [Instance(f"{NAME}{number // HOSTS_PER_SERVICE}-{each}", name, address) for each in range(count)]
 
 
-async def stay_present(client, name):
-    presence, status = Presence(), HostStatus(version=VERSION)
-    while True:
-        with contextlib.suppress(ClientError):
-            await presence.report(client, name, status)
-        await asyncio.sleep(1)  # as in an idle agent; most calls send no request
+async def main(plan):
+    loop, report, may_watch = asyncio.get_running_loop(), Report(), asyncio.Event()
+    loop.add_signal_handler(signal.SIGUSR1, may_watch.set)
+    context, endpoints = from_directory(plan.certs).context(), list(map(tuple, plan.endpoints))
+    announcers, agents, proxies, numbers = [], {}, [], iter(plan.numbers)
 
+    def keeper(number, records, ttl_ms, grace_ms, *, has_leases, prefers_first):
+        kind = LeaseHolder if has_leases else partial(Announcer, grace_ms=grace_ms)
+        place = context, source_address(number), endpoints
+        return kind(*place, records=records, ttl_ms=ttl_ms, prefers_first=prefers_first)
 
-async def main(endpoints, certs, numbers, instance_count):
-    report, watches, answered_at_s = Report(), [], instrument()
-    starts, may_watch = asyncio.Semaphore(CONCURRENT_STARTS), asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, may_watch.set)
+    async def start_hosts():
+        for number in numbers:
+            records = [Record(one.key, encode(one)) for one in instances_of(number, plan.instance_count)]
+            ttl_ms, is_etcd = plan.etcd_ttl_ms or TTL_MS, plan.etcd_ttl_ms > 0
+            announcer = keeper(number, records, ttl_ms, GRACE_MS, has_leases=is_etcd, prefers_first=True)
+            announcers.append(announcer)
+            if not is_etcd:
+                status = Record(f"{STATUSES}{NAME}{number}".encode(), HostStatus(version=VERSION).encode())
+                ttl_ms = 1000 * presence.TTL_S
+                agents[number] = keeper(
+                    number, [status], ttl_ms, ttl_ms, has_leases=plan.has_status_lease, prefers_first=False
+                )
+            while not announcer.answered_at_s:  # noqa: ASYNC110 - an event would slow every response
+                await asyncio.sleep(START_POLL_S)
+            report.started += 1
 
-    async def register(client, instance):
-        is_stored = asyncio.Event()
-        registration = Registration(client, TTL_MS, on_lease=lambda _, stored: stored and is_stored.set())
-        registration.want(instance)
-        group.create_task(registration.run())
-        await is_stored.wait()
-
-    async def run_host(number):
-        RENEWAL_PHASE.set(random.Random(number).random())
-        SOURCE_ADDRESS.set(source_address(number))
-        name, address = f"{NAME}{number}", f"{CLIENT_ADDRESS}:{10_000 + number}"
-        services = [f"{NAME}{number // HOSTS_PER_SERVICE}-{each}" for each in range(instance_count)]
-        async with starts:
-            client = Client(endpoints, certs_dir=certs, wait_for_endpoints=False)
-            await asyncio.gather(*(register(client, Instance(each, name, address)) for each in services))
-            group.create_task(stay_present(client, name))
-        report.started += 1
+    async def start_watches():
         await may_watch.wait()
-        async with starts:
-            watches.append(watch := client.watch(ROOT, prefix=True))
-            await watch.created()
-        async for batch in watch:
-            report.events += len(batch.events)
+        for number in plan.proxy_numbers:
+            proxies.append(Proxy(context, source_address(number), endpoints, prefers_first=True))
+            await asyncio.sleep(START_POLL_S)
+        for number, agent in agents.items():
+            new_link = partial(Link, context, source_address(number))
+            follow_cluster(agent, f"{NAME}{number}", endpoints, new_link, presence.TTL_S)
 
     async with asyncio.TaskGroup() as group:
-        for number in numbers:
-            group.create_task(run_host(number))
+        for start in (*[start_hosts] * CONCURRENT_STARTS, start_watches):
+            group.create_task(start())
         while True:
             due_at = time.monotonic() + REPORT_S
             await asyncio.sleep(REPORT_S)
             report.at_s = time.monotonic()
             report.lag_s = max(0, report.at_s - due_at)
-            report.watching = sum(watch.is_connected for watch in watches)
-            report.answered_at_s = min(answered_at_s.values(), default=0.0)
+            report.watching = sum([proxy.is_watching for proxy in proxies])
+            report.events = sum([proxy.response_count for proxy in proxies])
+            report.renewals = sum([each.response_count for each in (*announcers, *agents.values())])
+            report.answered_at_s = min([each.answered_at_s for each in announcers], default=0.0)
             print(json.dumps(astuple(report)), flush=True)
 
 
 if __name__ == "__main__":
-    logging.disable(logging.WARNING)  # Every instance would log every reconnection.
-    gc.set_threshold(10_000, 10, 10**9)  # A full collection of hundreds of hosts would stall all of them.
-    uvloop.run(main(*json.loads(sys.argv[1])))
+    gc.set_threshold(10_000, 10, 10**9)  # A full collection of thousands of hosts would stall all of them.
+    uvloop.run(main(Plan(*json.loads(sys.argv[1]))))
