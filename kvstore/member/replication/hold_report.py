@@ -14,6 +14,8 @@ from kvstore.member.replication.driver import Driver
 from raft import membership
 
 _COUNT: Final = struct.Struct(">I")
+_NONE_OVERDUE: Final = b""
+"""Follows a count of 0 if there is a hold nevertheless. A member of 0.9.0 ignores it."""
 NOTICE_VALID_TICKS: Final = 10
 """The number of heartbeat intervals for which a follower believes the leader's count."""
 
@@ -28,7 +30,8 @@ class HoldReport:
         self.held_count = 0
         """The number of instances that the leader keeps beyond their deadline."""
         self.was_holding = False
-        """Whether the latest known count of any leader is above 0. Unlike `held_count`, it outlasts an election."""
+        """Whether the latest known leader had a hold, even without an overdue instance. Unlike `held_count`, it
+        outlasts an election."""
         self.late_hosts: list[int] = []
         """The late hosts of the latest hold. A new leader has no leases of those whose instances were replaced."""
         self._valid_ticks = 0
@@ -42,13 +45,16 @@ class HoldReport:
         count = lessor.hold.held_count if is_leading else 0
         self._log(count)
         if is_leading:
-            if count or self.was_holding:
-                self.late_hosts = lessor.hold.late_hosts() if count else []
+            is_holding = count > 0 or lessor.hold.is_silence_held
+            if is_holding or self.was_holding:
+                self.late_hosts = lessor.hold.late_hosts() if is_holding else []
                 hosts = b"".join([_COUNT.pack(host) for host in self.late_hosts])
                 for peer in membership.peers(driver.node.conf, driver.member_id):
                     self._peers.notify(peer, PeerMessage.LATE_HOSTS, hosts)
                     self._peers.notify(peer, PeerMessage.HELD_INSTANCES, _COUNT.pack(count))
-            self.held_count, self.was_holding, self._valid_ticks = count, count > 0, 0
+                    if is_holding and not count:
+                        self._peers.notify(peer, PeerMessage.HELD_INSTANCES, _NONE_OVERDUE)
+            self.held_count, self.was_holding, self._valid_ticks = count, is_holding, 0
         elif self._valid_ticks:
             self._valid_ticks -= 1
         else:
@@ -73,6 +79,8 @@ class HoldReport:
         if from_id == self._driver.leader_id and len(payload) == _COUNT.size:
             (self.held_count,) = _COUNT.unpack(payload)
             self.was_holding, self._valid_ticks = self.held_count > 0, NOTICE_VALID_TICKS
+        elif from_id == self._driver.leader_id and payload == _NONE_OVERDUE:
+            self.was_holding = True
 
     def noticed_hosts(self, from_id: int, payload: bytes) -> None:
         """Handles the leader's late hosts."""

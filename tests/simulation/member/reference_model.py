@@ -7,10 +7,11 @@ from kvstore.guarantees.history import Compaction, LeaseEnd, LeaseStart, Revisio
 from kvstore.guarantees.model import RequestFails, delete_keys, evaluate
 from kvstore.guarantees.timeline import Timeline
 from kvstore.member.commands import Kind
+from kvstore.member.state.sessions import stream_number_of
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, LeaseCheckpoint, LeaseExpire
 from kvstore.pb.quota_pb2 import QuotaRemoveRequest, QuotaSetRequest
-from kvstore.pb.readiness_pb2 import AnnounceResponse
+from kvstore.pb.readiness_pb2 import AnnounceResponse, FenceRequest
 
 _REQUESTS = {
     Kind.PUT: pb.PutRequest,
@@ -31,6 +32,7 @@ class ReferenceModel:
         self.timeline = Timeline()
         self.compact_revision = 0
         self.leases = {}  # lease -> TTL in seconds
+        self._fences = {}  # lease of an instance -> the lowest stream number that may announce it
         self.sessions = {}  # lease of an announced instance -> the session that holds the lease
         self.in_grace = set()  # leases whose session has ended
         self.attached = {}  # key -> lease
@@ -53,6 +55,9 @@ class ReferenceModel:
         if kind == Kind.ANNOUNCE:
             response = self._announce(Announce.FromString(payload))
             return self.timeline.revision, response
+        if kind == Kind.ANNOUNCE_FENCE:
+            fence = FenceRequest.FromString(payload)
+            self._fences[fence.lease_id] = max(self._fences.get(fence.lease_id, 0), fence.stream_number)
         if kind == Kind.ANNOUNCE_END:
             end = AnnounceEnd.FromString(payload)
             if self.sessions.get(end.lease_id) == end.session and not end.grace_ms:
@@ -91,6 +96,8 @@ class ReferenceModel:
     def _announce(self, request):
         """Registers an instance, or assigns it to a new session. Raises RequestFails if another stream holds the key.
         Simulated announcers never change their value."""
+        if stream_number_of(request.session) < self._fences.get(request.lease_id, 0):
+            raise RequestFails("OutdatedAnnouncement")
         owner = self.attached.get(request.key, request.lease_id)
         if owner != request.lease_id and owner not in self.in_grace:
             raise RequestFails("InstanceTaken")

@@ -113,9 +113,14 @@ def test_a_wave_loses_no_more_instances_than_without_replacements(batch):
 
 @pytest.mark.parametrize("batch", range(scaled(2)))
 def test_a_partition_leaves_no_site_empty_for_longer_than_without_replacements(batch):
-    replaced_count = 0
     for seed in range(100 * batch, 100 * (batch + 1)):
         before, after = (simulate(*partition(seed), knows_roles=each) for each in (False, True))
         assert after[1] <= before[1], f"seed {seed}"
-        replaced_count += after[0] > before[0]
-    assert replaced_count, "some partitions must shorten a hold"
+
+
+def test_some_partitions_shorten_a_hold():
+    """Only one partition in twenty does, so a batch of the previous test may have none."""
+    counts = (
+        [simulate(*partition(seed), knows_roles=each)[0] for each in (False, True)] for seed in range(200)
+    )
+    assert any(after > before for before, after in counts)

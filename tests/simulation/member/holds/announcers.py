@@ -38,7 +38,7 @@ class Announcer:
             return
         if self._stream is not None:
             self._simulator.schedule(self.ttl_s, self._stream.close)
-        schedule, listener = self._schedule, _Listener(self)
+        schedule, listener = self._schedule, Listener(self)
         running = [member.id for member in schedule.members.values() if member.process is not None]
         member_id = self._simulator.random.choice(running)
         self._stream = listener.stream = schedule.servers.stream(
@@ -78,7 +78,8 @@ class Announcer:
         self.is_withdrawing = True
         self._send_next()
 
-    def on_response(self, stream, kind):
+    def on_response(self, stream, response):
+        kind = response.kind
         if stream is not self._stream:
             return
         self._is_waiting = False
@@ -111,7 +112,7 @@ class Announcer:
         self._stream.send_to_server(AnnounceRequest(**request).SerializeToString())
 
 
-class _Listener:
+class Listener:
     """Passes the events of one stream to its announcer."""
 
     def __init__(self, announcer):
@@ -119,7 +120,7 @@ class _Listener:
         self._announcer = announcer
 
     def on_message(self, data, order):
-        self._announcer.on_response(self.stream, AnnounceResponse.FromString(data).kind)
+        self._announcer.on_response(self.stream, AnnounceResponse.FromString(data))
 
     def on_end(self, error):
         self._announcer.on_end(self.stream)
