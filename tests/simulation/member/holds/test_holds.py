@@ -6,18 +6,18 @@ from tests.simulation.member.holds.schedule import run, run_inherited_hold
 from tests.simulation.member.holds.trouble import run_trouble
 from tests.support.depth import scaled
 
-LEADER_CHANGE_SEEDS = (10, 19)
+LEADER_CHANGE_SEEDS = (10, 67)
 """In these schedules, the leader changes during a hold, and instances are replaced. The hosts return in the first, and
 are dead in the second."""
 REBOOT_SEEDS = (5, 11)
 """In these schedules, new announcers ask for the names of held instances."""
-TROUBLE_SEEDS = (1, 16, 81, 85)
+TROUBLE_SEEDS = (173, 14, 121, 85)
 """These schedules lose an instance if a stream that was given up counts as an exit, if longer TTLs outvote a silence,
 if a new leader ends its predecessor's hold early, and if a second new leader does not learn of that hold."""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1, scaled(36) + 1))
+@pytest.mark.parametrize("seed", sorted({*range(1, scaled(36) + 1), *LEADER_CHANGE_SEEDS}))
 def test_holds_end_and_keep_only_instances(seed):
     outcome = run(seed)
     assert not outcome.violation, f"seed {seed}: {outcome.violation}"
