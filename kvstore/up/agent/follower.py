@@ -23,7 +23,6 @@ from kvstore.shared.srv_records import secure
 from kvstore.up import unit_identities
 from kvstore.up.agent import view as views
 from kvstore.up.agent.health import FOLLOW, Health
-from kvstore.up.agent.jobs import LARGE_FLEET_FACTOR
 from kvstore.up.agent.presence import Presence
 from kvstore.up.agent.view import View
 from kvstore.up.files import HostFiles
@@ -33,9 +32,12 @@ from kvstore.up.status import part_of
 from kvstore.up.unmanaged.unit_users import UnitUsers
 from kvstore.version import VERSION
 
-PROBE_S, MEMBER_PROBE_S = 60.0, 10.0
-"""The seconds between two comparisons with the members' generations and clocks. Members that a recovery has left behind
-can form their old quorum again, and must stop soon."""
+MEMBER_PROBE_S, FAILING_PROBE_S, PROBE_S = 10.0, 60.0, 600.0
+"""The seconds between two comparisons with the members' generations and clocks: on a member host, on a plain host with
+a problem, and on a healthy one. Members that a recovery has left behind can form their old quorum again, and must stop
+soon. Plain hosts are many, and each of their probes needs a TLS handshake with every member."""
+CLOCK_STEP_S = 1.0
+"""A host whose clock has been set by more than this many seconds probes immediately."""
 
 log = logging.getLogger(__name__)
 
@@ -106,7 +108,7 @@ class ManagedFollower(Follower):
     def __init__(self, files: HostFiles, certs: Path, health: Health, presence: Presence) -> None:
         super().__init__(files, certs)
         self._health, self._presence = health, presence
-        self._probed_at = -math.inf
+        self._probed_at, self._probed_at_unix_s = -math.inf, 0.0
 
     async def follow(self, client: Client, state: HostState, supervisor: dict[str, Any]) -> View | None:
         files, is_probe_due = self._files, self._is_probe_due(state)
@@ -114,7 +116,7 @@ class ManagedFollower(Follower):
             await self._probe_members(state)
         view = await self._view(client, state)
         if is_probe_due:  # A host that cannot follow its cluster probes in every round.
-            self._probed_at = time.monotonic()
+            self._probed_at, self._probed_at_unix_s = time.monotonic(), time.time()
         if state != files.state():  # `kvctl host adopt` has written newer files meanwhile.
             return None
         cluster = view.fleet.managed()
@@ -161,17 +163,13 @@ class ManagedFollower(Follower):
         if self._is_probe_due(state):
             # Only member hosts keep their connections, because they are few and probe often.
             await self._probe_members(state, client if state.member else None)
-            self._probed_at = time.monotonic()
+            self._probed_at, self._probed_at_unix_s = time.monotonic(), time.time()
 
     def _is_probe_due(self, state: HostState) -> bool:
-        period_s = MEMBER_PROBE_S if state.member else PROBE_S
-        if (
-            not state.member
-            and self._presence.is_fleet_large
-            and not (self._health.has_failures or self._health.findings)
-        ):
-            period_s *= LARGE_FLEET_FACTOR
-        return time.monotonic() >= self._probed_at + period_s
+        has_problem = self._health.has_failures or self._health.findings
+        period_s = MEMBER_PROBE_S if state.member else FAILING_PROBE_S if has_problem else PROBE_S
+        elapsed_s = time.monotonic() - self._probed_at
+        return elapsed_s >= period_s or abs(time.time() - self._probed_at_unix_s - elapsed_s) > CLOCK_STEP_S
 
     async def _read(self, client: Client, state: HostState) -> View:
         return await views.read_managed(client, state)

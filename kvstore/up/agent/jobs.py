@@ -22,8 +22,7 @@ from kvstore.up.agent.health import Health
 RECONCILE_S = 60.0
 """The most seconds between two reads, as a safety net for changes that cause no event."""
 LARGE_FLEET_FACTOR = 10
-"""A healthy plain host of a large fleet reads and probes this many times less often. Each probe needs a TLS handshake
-with every member."""
+"""A healthy plain host of a large fleet reads this many times less often."""
 TICK_S = 1.0
 """The seconds between two looks at the host's own state, which cost no request."""
 SPREAD_S = 0.4

@@ -22,6 +22,7 @@ from kvstore.services.readiness.retry_backoff import store_backoff
 from kvstore.services.readiness.stream_keeper import renewal_interval_s, renewal_pause_s
 from kvstore.services.readiness.stream_machine import StreamMachine
 from kvstore.shared.instance import ROOT
+from kvstore.up.agent.follower import PROBE_S
 from kvstore.up.agent.jobs import LARGE_FLEET_FACTOR, RECONCILE_S
 from kvstore.up.agent.view import followed_keys
 
@@ -257,23 +258,27 @@ def follow_cluster(agent, host_id, endpoints, new_link, ttl_s):
     `agent` is the process that holds the status key, for which it has asked for `ttl_s`."""
     reads = [pb.RequestOp(request_range=pb.RangeRequest(key=key.encode())) for key in followed_keys(host_id)]
     loop = asyncio.get_running_loop()
+    probe_s = RECONCILE_S if isinstance(agent, LeaseHolder) else PROBE_S  # 0.9.0 probes at every read
 
-    def probe(link):
+    def describe(link):
         if link.is_ready:
             link.open(DESCRIBE.path, lambda data: link.abort(), _EMPTY, is_last=True)
 
-    def schedule(fraction):
-        is_large = agent.ttl_s > ttl_s
-        loop.call_later(fraction * RECONCILE_S * (LARGE_FLEET_FACTOR if is_large else 1), run)
-
-    def run():
-        schedule(1)
+    def probe():
+        loop.call_later(probe_s, probe)
         for endpoint in endpoints:
-            new_link(endpoint, probe)
+            new_link(endpoint, describe)
+
+    def read_s():
+        return RECONCILE_S * (LARGE_FLEET_FACTOR if agent.ttl_s > ttl_s else 1)
+
+    def read():
+        loop.call_later(read_s(), read)
         if agent.link is not None:
             agent.link.open(methods.MEMBER_LIST.path, lambda data: None, _EMPTY, is_last=True)
             agent.link.open(
                 methods.TXN.path, lambda data: None, prepared(pb.TxnRequest(success=reads)), is_last=True
             )
 
-    schedule(random.random())
+    loop.call_later(random.random() * probe_s, probe)
+    loop.call_later(random.random() * read_s(), read)
