@@ -6,10 +6,10 @@ There are two kinds of trouble:
 stall    The leader makes no progress: its process does not run, it hears from no quorum, or it cannot apply committed
          entries, as with a full write buffer. A stalled leader cannot remove leases in any case, so the clock stops for
          the whole stall, however long that takes.
-delay    The cluster works, but some member is slow to serve a renewal, or a grant, login or announcement that must
-         precede a renewal. The member reports the delay to the leader, whose clock then stops for about as long.
-         Clients can cause delays, so these stops are limited by a budget. The end of a stall and a slow election count
-         as delays too, because clients need time to reconnect.
+delay    The cluster works, but some member is slow to serve a renewal, or a TLS handshake, login, grant or announcement
+         that must precede a renewal. The member reports the delay to the leader, whose clock then stops for about as
+         long. Clients can cause delays, so these stops are limited by a budget. The end of a stall and a slow election
+         count as delays too, because clients need time to reconnect.
 
 A slow follower that serves no such request delays no renewal, and reports nothing.
 

@@ -73,6 +73,8 @@ class TlsAcceptor:
     ) -> None:
         self.reloader = reloader
         self.memory = ClientMemory()  # a member replaces it with the one that has its limit
+        self.on_accepted: Callable[[float], None] = lambda backlog_s: None
+        """Is called for each accepted connection, with the seconds for which another handshake has been waiting."""
         self.handshake_timeout_s = handshake_timeout_s
         self.half_open_max = half_open_max
         self.half_open: OrderedDict[Handshake, None] = OrderedDict()
@@ -348,8 +350,10 @@ class Handshake(asyncio.Protocol):
         self._received = []
         if reason:
             self._acceptor.log_refusal(self._address, reason)
-        elif issued.holder:
-            self._acceptor.accepted[stream] = issued
+        else:
+            self._acceptor.on_accepted(self._acceptor.steps.longest_wait_s)
+            if issued.holder:
+                self._acceptor.accepted[stream] = issued
         stream.attach(Rejection(reason) if reason else self._make_protocol(name))
 
     def refuse(self, reason: str) -> None:

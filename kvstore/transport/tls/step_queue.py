@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 
@@ -14,8 +15,14 @@ class StepQueue:
     def __init__(self, pool: ThreadPoolExecutor) -> None:
         self._pool = pool
         self._lock = threading.Lock()
-        self._waiting: dict[Future[bool], Callable[[], bool]] = {}  # in order of arrival
+        self._waiting: dict[Future[bool], tuple[Callable[[], bool], float]] = {}  # by time of arrival
         self._is_working = False
+
+    @property
+    def longest_wait_s(self) -> float:
+        """The seconds for which the oldest step has been waiting, or 0 if none is."""
+        with self._lock:
+            return next((time.monotonic() - arrived_at for _, arrived_at in self._waiting.values()), 0.0)
 
     def submit(self, step: Callable[[], bool]) -> asyncio.Future[bool]:
         """Returns a future for the step's result. Canceling the future drops the step unless it has started."""
@@ -23,7 +30,7 @@ class StepQueue:
         future.add_done_callback(self._forget)
         result = asyncio.wrap_future(future)
         with self._lock:
-            self._waiting[future] = step
+            self._waiting[future] = step, time.monotonic()
             was_working, self._is_working = self._is_working, True
         if not was_working:
             self._pool.submit(self._run_newest)
@@ -38,7 +45,7 @@ class StepQueue:
             if not self._waiting:
                 self._is_working = False
                 return
-            future, step = self._waiting.popitem()
+            future, (step, _) = self._waiting.popitem()
         if future.set_running_or_notify_cancel():
             try:
                 future.set_result(step())

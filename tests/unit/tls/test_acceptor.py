@@ -12,6 +12,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -379,6 +380,27 @@ async def test_a_backlog_is_computed_newest_first_and_without_closed_connections
         assert await asyncio.gather(*clients) == ["<>"] * 3
     assert [handshakes.index(each) for each in dict.fromkeys(computed)] == [3, 2, 0]
     assert acceptor.computing_count == 0
+
+
+async def test_an_accepted_connection_reports_the_backlog_of_the_others(one_way, authority, monkeypatch):
+    backlogs_s, is_free = [], threading.Event()
+    async with serving(one_way) as listener:
+        acceptor = listener.acceptor
+        acceptor.on_accepted = backlogs_s.append
+        assert await listener.greeting(client(authority)) == "<>"
+        assert backlogs_s == [0]
+        acceptor.pool.submit(is_free.wait, 60)
+        try:
+            waiting = acceptor.steps.submit(bool)
+            await asyncio.sleep(0.05)
+            monkeypatch.setattr(
+                acceptor.steps, "submit", partial(asyncio.get_running_loop().run_in_executor, None)
+            )
+            assert await listener.greeting(client(authority)) == "<>"
+        finally:
+            is_free.set()
+        await waiting
+    assert backlogs_s[1] >= 0.04 and acceptor.steps.longest_wait_s == 0
 
 
 async def test_no_step_starves_below_capacity():
