@@ -81,6 +81,7 @@ class LeaseClock:
         """The start time of each request that begin_wait() has registered, oldest first."""
         self._last_wait_id = 0
         self._had_leader_at = -math.inf
+        self._has_quorum_until = -math.inf
         self._applied_index = 0
         self._applied_at = now()
         """When the member last applied an entry, or had none to apply."""
@@ -102,7 +103,10 @@ class LeaseClock:
     @property
     def has_quorum(self) -> bool:
         """Whether this member has just heard from a quorum. After a lag, it may have read old messages instead."""
-        return not self.has_lagged and self._without_quorum_s(self._now()) <= self._tolerated_s
+        now = self._now()
+        if now > self._has_quorum_until:  # Every renewal asks, so the peers are not counted each time.
+            self._has_quorum_until = now - self._without_quorum_s(now) + self._tolerated_s
+        return now <= self._has_quorum_until and not self.has_lagged
 
     def note_request(self) -> None:
         """Records that this member has received or answered a request on which a renewal depends. If the event loop has
