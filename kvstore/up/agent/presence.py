@@ -18,7 +18,7 @@ from kvstore.client.threads.cancellation import stop
 from kvstore.hosts.records import STATUSES, HostStatus
 from kvstore.pb.readiness_pb2 import AnnounceResponse
 from kvstore.services.readiness.retry_backoff import store_backoff
-from kvstore.services.readiness.stream_keeper import StreamKeeper
+from kvstore.services.readiness.stream_keeper import AnnounceStream, StreamKeeper
 from kvstore.services.readiness.stream_machine import State
 
 TTL_S = 15
@@ -95,6 +95,12 @@ class Presence(StreamKeeper[_Status]):
                 await self._keep()
             except InstanceTaken:  # The lease was lost, and the key has another one.
                 self._machine.take_over()
+
+    async def _fail_over(self, stream: AnnounceStream, late_s: float) -> None:
+        """Only checks the connection, because the TTL is long enough to wait for the member's error. If all hosts
+        dialed the other members, their handshakes would delay the recovery of a slow cluster."""
+        while True:
+            await asyncio.gather(stream.ping_or_abort(late_s), asyncio.sleep(late_s))
 
     async def _pause(self, error: ClientError) -> None:
         self._error = error

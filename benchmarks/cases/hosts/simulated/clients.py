@@ -205,6 +205,19 @@ class Announcer(Process):
         self._streams, self._timers, self._late_timer = {}, {}, None
 
 
+class Agent(Announcer):
+    """Keeps a host's status key announced. While a response is late, it only checks its connection."""
+
+    def _on_late(self, late_s, give_up_at, pinged_at=0.0):
+        now = self._loop.time()
+        if self.link.liveness.heard_ago_s > now - pinged_at:
+            return self.link.abort()
+        if now >= give_up_at:
+            return self._fail()
+        self._late_timer = self._loop.call_later(late_s, self._on_late, late_s, give_up_at, now)
+        self.link.ping()
+
+
 class LeaseHolder(Process):
     """Keeps each record under an ordinary lease, as an announcer does in etcd, and an agent of 0.9.0 in kvstore."""
 

@@ -17,7 +17,14 @@ from typing import NamedTuple
 
 import uvloop
 
-from benchmarks.cases.hosts.simulated.clients import Announcer, LeaseHolder, Proxy, Record, follow_cluster
+from benchmarks.cases.hosts.simulated.clients import (
+    Agent,
+    Announcer,
+    LeaseHolder,
+    Proxy,
+    Record,
+    follow_cluster,
+)
 from benchmarks.cases.hosts.simulated.link import Link
 from kvstore.client.tls import from_directory
 from kvstore.hosts.records import STATUSES, HostStatus
@@ -81,23 +88,19 @@ async def main(plan):
     context, endpoints = from_directory(plan.certs).context(), list(map(tuple, plan.endpoints))
     announcers, agents, proxies, numbers = [], {}, [], iter(plan.numbers)
 
-    def keeper(number, records, ttl_ms, grace_ms, *, has_leases, prefers_first):
-        kind = LeaseHolder if has_leases else partial(Announcer, grace_ms=grace_ms)
-        place = context, source_address(number), endpoints
-        return kind(*place, records=records, ttl_ms=ttl_ms, prefers_first=prefers_first)
-
     async def start_hosts():
         for number in numbers:
             records = [Record(one.key, encode(one)) for one in instances_of(number, plan.instance_count)]
             ttl_ms, is_etcd = plan.etcd_ttl_ms or TTL_MS, plan.etcd_ttl_ms > 0
-            announcer = keeper(number, records, ttl_ms, GRACE_MS, has_leases=is_etcd, prefers_first=True)
+            place = context, source_address(number), endpoints
+            kind = LeaseHolder if is_etcd else partial(Announcer, grace_ms=GRACE_MS)
+            announcer = kind(*place, records=records, ttl_ms=ttl_ms, prefers_first=True)
             announcers.append(announcer)
             if not is_etcd:
                 status = Record(f"{STATUSES}{NAME}{number}".encode(), HostStatus(version=VERSION).encode())
                 ttl_ms = 1000 * presence.TTL_S
-                agents[number] = keeper(
-                    number, [status], ttl_ms, ttl_ms, has_leases=plan.has_status_lease, prefers_first=False
-                )
+                kind = LeaseHolder if plan.has_status_lease else partial(Agent, grace_ms=ttl_ms)
+                agents[number] = kind(*place, records=[status], ttl_ms=ttl_ms, prefers_first=False)
             while not announcer.answered_at_s:  # noqa: ASYNC110 - an event would slow every response
                 await asyncio.sleep(START_POLL_S)
             report.started += 1
