@@ -107,7 +107,7 @@ class Proxy(Process):
     def _on_events(self, data):
         if data is None:
             return self._fail()
-        self.is_watching = True
+        self.is_watching, self.answered_at_s = True, time.monotonic()
         self._succeed()
 
     def _end(self):
@@ -135,6 +135,7 @@ class Announcer(Process):
         return min(machine.granted_ttl_ms for machine in self._answered_at_s) / 1000
 
     def _begin(self):
+        self.link.reserve(self.ttl_s)
         for machine in self._answered_at_s:
             self._streams[machine] = self.link.open(
                 methods.ANNOUNCE.path, partial(self._on_response, machine)
@@ -154,7 +155,8 @@ class Announcer(Process):
         self._succeed()
         request = machine.received(AnnounceResponse.FromString(data))
         self._answered_at_s[machine] = time.monotonic()
-        self.answered_at_s, self.link.park_s = min(self._answered_at_s.values()), self.ttl_s
+        self.answered_at_s = min(self._answered_at_s.values())
+        self.link.reserve(self.ttl_s)
         if self._late_timer is not None and not self._waiting():
             self._late_timer.cancel()
             self._late_timer = None

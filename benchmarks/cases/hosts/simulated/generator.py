@@ -5,6 +5,7 @@ import signal
 import sys
 import time
 from pathlib import Path
+from statistics import median
 
 from benchmarks.cases.hosts.simulated import worker
 from tools.launcher.hosts import CLIENT_ADDRESS, run_shell
@@ -52,6 +53,10 @@ class LoadGenerator:
     def answered_at_s(self):
         """Returns the monotonic time since which every announcer has received a response. Raises ProgramFailed."""
         return min(report.answered_at_s for report in self._latest_reports())
+
+    def event_at_s(self):
+        """Returns the monotonic time at which a typical proxy received its latest event. Raises ProgramFailed."""
+        return median(report.event_at_s for report in self._latest_reports())
 
     def _latest_reports(self):
         return [next(_reports(process), worker.Report()) for process in self.processes]

@@ -19,7 +19,7 @@ DEFAULTS = Settings.__dataclass_fields__
 DIAL_TIMEOUT_S, TIMEOUT_S, PING_AFTER_S, PING_TIMEOUT_S = (
     DEFAULTS[name].default for name in ("dial_timeout_s", "timeout_s", "keepalive_s", "keepalive_timeout_s")
 )
-_INITIAL_WINDOW_SIZE, _CANCEL = 4, 8
+_INITIAL_WINDOW_SIZE, _CANCEL, _KEEPCNT_MAX = 4, 8, 127
 # The windows are so large that they never need an update.
 _OPENING = (
     frames.PREFACE
@@ -97,6 +97,13 @@ class Link:
     def cancel(self, stream):
         if self._listeners.pop(stream, None):
             self._write(frame(frames.RST_STREAM, 0, stream, struct.pack(">I", _CANCEL)))
+
+    def reserve(self, park_s):
+        """Keeps the socket open for `park_s` after the link is lost. As in the product, a failure of TCP keepalive then
+        resets nothing. The next request notices that failure, which saves the product's two checks per second."""
+        if not self.park_s:
+            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _KEEPCNT_MAX)
+        self.park_s = park_s
 
     def ping(self):
         self._write(frame(frames.PING, 0, 0, bytes(8)))

@@ -30,16 +30,19 @@ class Probe:
     async def until_ready(self):
         await _until_served(PAGE)
 
-    async def measure(self, seconds, pause_s):
-        """Announces and withdraws instances. Returns the delays in seconds, with infinity for a timeout."""
-        delays, ends_at = [], time.monotonic() + seconds
+    async def measure(self, seconds, pause_s, event_at_s):
+        """Announces and withdraws instances. Returns two lists of delays in seconds, with infinity for a timeout: until
+        the response, and until the time that event_at_s() returns after a pause."""
+        delays, event_delays, ends_at = [], [], time.monotonic() + seconds
         while time.monotonic() < ends_at:
             await asyncio.sleep(pause_s / 2)
+            started_at = time.monotonic()
             delays.append(await self._announce())
             await asyncio.sleep(pause_s)
+            event_delays.append(at_s - started_at if (at_s := event_at_s()) > started_at else math.inf)
             self._registration.want(None)
             await asyncio.sleep(pause_s / 2)
-        return delays
+        return delays, event_delays
 
     async def _announce(self):
         # Each instance has its own port and page, so a proxy with outdated routes cannot end the measurement.

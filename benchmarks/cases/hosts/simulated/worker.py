@@ -13,6 +13,7 @@ import time
 from dataclasses import astuple, dataclass
 from functools import partial
 from ipaddress import IPv4Network
+from statistics import median
 from typing import NamedTuple
 
 import uvloop
@@ -67,6 +68,7 @@ class Report:
     started: int = 0  # hosts that have registered all their instances
     watching: int = 0  # proxies whose watch is connected
     events: int = 0  # frames with watch events that the proxies have received so far
+    event_at_s: float = 0.0  # the median time of the proxies' latest events
     renewals: int = 0  # responses that the announcers and agents have received so far
     answered_at_s: float = 0.0  # every announcer has received a response since this time
 
@@ -124,6 +126,7 @@ async def main(plan):
             report.lag_s = max(0, report.at_s - due_at)
             report.watching = sum([proxy.is_watching for proxy in proxies])
             report.events = sum([proxy.response_count for proxy in proxies])
+            report.event_at_s = median([proxy.answered_at_s for proxy in proxies] or [0.0])
             report.renewals = sum([each.response_count for each in (*announcers, *agents.values())])
             report.answered_at_s = min([each.answered_at_s for each in announcers], default=0.0)
             print(json.dumps(astuple(report)), flush=True)
