@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     if arguments is None:
+        # PYTHON_LAZY_IMPORTS may be set for an application. Reflection lists only the services that are imported, and
+        # a module that is loaded after an upgrade of the files would belong to another release.
+        sys.set_lazy_imports("normal")
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # An early Ctrl-C should not print a traceback.
         _use_utf8()
     argv = list(sys.argv[1:] if arguments is None else arguments)

@@ -18,11 +18,13 @@ _DESCRIPTOR = re.compile(r"AddSerializedFile\((.*)\)$", re.MULTILINE)
 def module_text(proto: str, generated: str) -> str:
     """Returns the module for a proto file, given the module that protoc generated for it."""
     (descriptor,) = _DESCRIPTOR.findall(generated)
+    imports = _DEPENDENCY.findall(generated)
+    dependencies = "".join(f", {line.split()[-1]}" for line in imports)
     return (
         f'"""Generated from {proto} by `make proto`. Do not edit."""\n\n'
-        f"{''.join(_DEPENDENCY.findall(generated))}"
+        f"{''.join(imports)}"
         "from kvstore.shared.proto_pool import define as _define\n\n"
-        f"_define({descriptor}, globals())\n"
+        f"_define({descriptor}, globals(){dependencies})\n"
     )
 
 

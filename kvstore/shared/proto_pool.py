@@ -15,8 +15,9 @@ from google.protobuf.internal.enum_type_wrapper import EnumTypeWrapper
 POOL: Any = descriptor_pool.DescriptorPool()
 
 
-def define(serialized_file: bytes, module: dict[str, Any]) -> None:
-    """Adds a FileDescriptorProto to the pool, and its messages and enums to the namespace of a generated module."""
+def define(serialized_file: bytes, module: dict[str, Any], *dependencies: object) -> None:
+    """Adds a FileDescriptorProto to the pool, and its messages and enums to the namespace of a generated module.
+    `dependencies` are the modules of the files that it imports. Passing them loads them even if imports are lazy."""
     file = module["DESCRIPTOR"] = POOL.AddSerializedFile(serialized_file)
     for name, enum in file.enum_types_by_name.items():
         module[name] = EnumTypeWrapper(enum)
