@@ -62,11 +62,27 @@ def test_unwritable_file_is_logged_once(tmp_path, caplog):
     assert caplog.text.count("cannot write") == 1
 
 
-def test_typo_without_a_file_affects_only_its_key_and_is_not_saved(tmp_path):
+def test_an_invalid_value_without_a_file_is_not_replaced_by_its_default(tmp_path):
     settings = new_worker(tmp_path / "file", snapshot(2, limit=b"7", size=b"6o"))
-    assert settings.get() == Settings(limit=7)
-    assert "size" in str(settings.error)
+    with pytest.raises(ValueError, match="size"):
+        settings.get()
     assert not (tmp_path / "file").exists()
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_after_a_start_without_the_store_no_stored_value_returns_to_its_default(tmp_path, seed):
+    rng, states = random.Random(seed), [snapshot(0)]
+    settings = Decoded(Settings, "c/", lambda: states[-1], tuple, list, fallback_file=tmp_path / "file")
+    assert settings.get() == Settings()
+    states.append(snapshot(1, limit=b"7", size=b"6o"))
+    assert settings.get() == Settings(limit=7)
+    for revision in range(2, 8):
+        before = settings.get()
+        size, limit = (rng.choice([b"typo", b"%d" % revision]) for _ in range(2))
+        states.append(snapshot(revision, size=size, limit=limit))
+        after = settings.get()
+        assert after.limit != 1 and (after.size != 1 or before.size == 1)
+        assert (settings.error is None) == (b"typo" not in (size, limit))
 
 
 def test_an_unknown_key_is_logged_once_while_it_exists(caplog):
@@ -83,7 +99,8 @@ def test_an_unknown_key_is_logged_once_while_it_exists(caplog):
 
 def test_warnings_quote_neither_an_invalid_value_nor_a_corrupt_file(tmp_path, caplog):
     (tmp_path / "file").write_bytes(b'{"entries": "hunter2\xff"}')
-    assert new_worker(tmp_path / "file", snapshot(2, size=b"hunter2")).get() == Settings()
+    with pytest.raises(ValueError, match="size"):
+        new_worker(tmp_path / "file", snapshot(2, size=b"hunter2")).get()
     assert "invalid value for size: expected int" in caplog.text
     assert "ignoring the fallback file" in caplog.text
     assert "hunter2" not in caplog.text
