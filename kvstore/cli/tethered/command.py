@@ -27,15 +27,14 @@ async def run_tethered(
     kill: asyncio.Event,
     *,
     grace_s: float,
-    signals_all: bool,
     may_proceed: Callable[[], bool] | None,
 ) -> int:
     """Runs a command with kvctl's terminal and open files, and returns its exit status, which is negative for a signal.
 
     Setting `stop` stops the command and its descendants, and setting `kill` after that kills them immediately.
-    If kvctl dies, they get `grace_s` seconds to exit. With `signals_all`, the descendants also get the forwarded
-    signals. After any signal, this function returns only when all of them have ended. Raises CommandFailed if the
-    command does not start.
+    If kvctl dies, they get `grace_s` seconds to exit. Forwarded signals go to the command alone, and its descendants
+    get SIGTERM once it has exited. After any signal, this function returns only when all of them have ended.
+    Raises CommandFailed if the command does not start.
 
     With `may_proceed`, the command is suspended if that function has not returned true for `grace_s` seconds.
     """
@@ -51,7 +50,7 @@ async def run_tethered(
         if is_typed is None:  # The sender is unknown, so assume that a SIGINT in the foreground is Ctrl-C.
             is_typed = number == signal.SIGINT and _foreground_group() == os.getpgrp()
         # The terminal sends Ctrl-C to the command too, so the guardian only learns of it, through the null signal.
-        send(guardian.TO_ALL if is_typed else number + guardian.TO_ALL * signals_all)
+        send(guardian.TO_ALL if is_typed else number)
 
     def forward_blocked_interrupt() -> None:
         if sys.platform == "linux" and (received := signal.sigtimedwait([signal.SIGINT], 0)):
@@ -76,7 +75,7 @@ async def run_tethered(
 
     # In its own session, the command does not get a signal for kvctl's group twice, but it would lose the terminal.
     has_terminal = _foreground_group() is not None
-    session = "own-session" if signals_all and not has_terminal else "same-session"
+    session = "own-session" if may_proceed and not has_terminal else "same-session"
     own_end.setblocking(False)
     with own_end, _interrupts_blocked() if has_terminal else contextlib.nullcontext():
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):

@@ -150,6 +150,15 @@ def test_every_signal_is_forwarded(lock):
     assert holder.wait(20) == 128 + signal.SIGHUP
 
 
+@MODES
+def test_a_signal_lets_the_command_finish_its_current_step(lock, flags):
+    holder = lock("trap 'echo term' TERM; exec 3<&0; (echo on; head -1 <&3) & wait; wait", *flags)
+    assert holder.stdout.readline() == "on\n"
+    holder.terminate()
+    assert holder.stdout.readline() == "term\n"
+    assert (holder.communicate("finished\n", timeout=20)[0], holder.returncode) == ("finished\n", 0)
+
+
 SLOW_CHILD = "(trap 'echo term; head -1 <&3; echo done; exit' TERM; echo on; while :; do sleep 0.05; done) &"
 """A background process that needs a line of input to shut down, and that a second SIGTERM would disturb."""
 
