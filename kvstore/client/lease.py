@@ -4,6 +4,10 @@ A session considers its lease lost when the server says so, or when a full TTL h
 renewal was sent. The server restarts the TTL only after it receives a renewal, so `is_lost` becomes true no later than
 the lease expires, even if the event loop was blocked or the host was suspended. The event `lost` is set only when the
 loop runs again. After a suspend, the event can lag behind `is_lost` by up to a third of the TTL.
+
+A store that restarts or elects a leader gives every lease a full TTL, so a lost lease may still exist. The lease of a
+lock is then left to expire, so that the next holder can take over. A plain lease is renewed until the store says that
+it has ended.
 """
 
 from __future__ import annotations
@@ -39,6 +43,7 @@ from kvstore.rpc import Status
 
 REVOKE_TIMEOUT_S = 2.0
 RENEWAL_POLL_S = 0.01
+RETRY_S = 0.2
 log = logging.getLogger(__name__)
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
@@ -178,10 +183,18 @@ class Renewals:
 class LeaseSession(Resource):
     """A lease for use in `async with client.lease(10) as lease`. It is granted on entry, renewed three times per TTL,
     and revoked on exit. If the lease is lost before then, `is_lost` becomes true, but no exception is raised in the
-    block. Blocks that share this object share one lease."""
+    block. Blocks that share this object share one lease.
 
-    def __init__(self, caller: Caller, ttl_s: float, lease_id: int = 0) -> None:
+    After an outage of `ttl_s`, a warning is logged, and the renewals continue until the store says that the lease has
+    ended, which is also logged. The keys therefore survive a restart of the store. To have a key written again after
+    its lease has ended, use `register()`."""
+
+    def __init__(
+        self, caller: Caller, ttl_s: float, lease_id: int = 0, *, outlives_loss: bool = False
+    ) -> None:
         self._caller = caller
+        self._outlives_loss = outlives_loss
+        self._has_survived = False  # whether the last response showed that a lost lease still exists
         self._requested_ttl_s = ttl_s
         self._requested_id = lease_id  # 0 lets the server choose
         self._task: asyncio.Task[None] | None = None
@@ -196,7 +209,8 @@ class LeaseSession(Resource):
 
     @property
     def is_lost(self) -> bool:
-        """Whether the lease expired or was revoked before the block exited."""
+        """Whether the lease was revoked, or may have expired, before the block exited. It stays true even if the lease
+        turns out to have survived an outage."""
         return self.lost.is_set() or _now() >= self._expires_at
 
     @property
@@ -210,7 +224,7 @@ class LeaseSession(Resource):
         if self._task is not None:  # This object is being reused, so `lost` belongs to the previous lease.
             self.lost = asyncio.Event()
         self.id, self.ttl_s = granted.id, granted.ttl_s
-        self._expires_at = sent_at + self.ttl_s
+        self._expires_at, self._has_survived = sent_at + self.ttl_s, False
         self._task = spawn(self._keep_alive(sent_at), f"lease {self.id:x}")
 
     async def _grant_promptly(self) -> tuple[results.Lease, float]:
@@ -263,12 +277,12 @@ class LeaseSession(Resource):
 
     async def _revoke_with(self, caller: Caller) -> None:
         """Revokes the lease through the Caller of the running event loop, unless it was never granted or is lost."""
-        if self._task is not None and not self.is_lost:
+        if self._task is not None and (self._has_survived or not self.is_lost):
             await _revoke(caller, results.Lease(self.id, self.ttl_s))
 
     async def _keep_alive(self, sent_at: float) -> None:
         interval_s = self.ttl_s / 3
-        next_at = sent_at + interval_s
+        next_at, is_in_doubt = sent_at + interval_s, True
         with contextlib.closing(Renewals(self._caller, self.id)) as renewals:
             while not self.is_lost:
                 await asyncio.sleep(max(next_at - _now(), 0))
@@ -276,14 +290,38 @@ class LeaseSession(Resource):
                 try:
                     await renewals.renew(max(self._expires_at - sent_at, 0))
                 except LeaseNotFound, ClientClosed:
+                    is_in_doubt = False
                     break
                 except Exception as error:
                     if not isinstance(error, ClientError):
                         log.exception("renewing the lease %x failed; trying again", self.id)
                     # The renewal was rejected or no member was reachable. Retry soon, before the lease expires.
-                    next_at = _now() + min(interval_s, 0.2)
+                    next_at = _now() + min(interval_s, RETRY_S)
                 else:
                     if not self.is_lost:  # a late renewal must not revive a lease that was reported lost
                         self._expires_at = sent_at + self.ttl_s
                     next_at = sent_at + interval_s
-        self.lost.set()
+            self.lost.set()
+            if self._outlives_loss:
+                await self._renew_until_ended(renewals, is_in_doubt)
+
+    async def _renew_until_ended(self, renewals: Renewals, is_in_doubt: bool) -> None:
+        await asyncio.sleep(
+            RETRY_S
+        )  # A block that waits for the loss exits now, and reports the loss itself.
+        if is_in_doubt:
+            log.warning("the lease %x was not renewed in time, so its keys may be deleted; retrying", self.id)
+        while is_in_doubt and not self._caller.closed:
+            try:
+                await renewals.renew(self.ttl_s)
+            except LeaseNotFound:
+                is_in_doubt = self._has_survived = False
+            except ClientError:
+                await asyncio.sleep(RETRY_S)
+            else:
+                self._has_survived = True
+                await asyncio.sleep(self.ttl_s / 3)
+        if not self._caller.closed:
+            log.warning(
+                "the lease %x has ended, and its keys are deleted; register() restores a key", self.id
+            )
