@@ -16,13 +16,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from kvstore.client.errors import ClientError, Compacted, NoLeader, StoreReplaced, WatchCanceled, from_reason
-from kvstore.client.results import Event, Header, WatchBatch, event, header
+from kvstore.client.results import Event, Header, RangeResult, WatchBatch, event, header
 from kvstore.client.rpc.permissions import advise
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 NO_LEADER = "etcdserver: no leader"
 _ALL_WATCHES = -1  # the watch ID of a response to a progress request; a periodic notification names its watch
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
+
+type LastChange = tuple[bytes, int, bytes | None]
+"""The key, revision and value of an event, with None for a deletion. Readers may modify the event itself."""
 
 
 @dataclass(slots=True)
@@ -51,6 +54,8 @@ class WatchState:
     """A revision that the store is known to have reached. Unlike next_revision, it is never in the future."""
     requested_progress: WatchBatch | None = field(default=None, init=False)
     """The latest progress batch if it responded to a request, and None if it was a periodic notification."""
+    last_change: LastChange | None = field(default=None, init=False)
+    """The last delivered event, unless the watch has filters, which may hide a later change in the same revision."""
     _requested_revision: int = field(init=False, default=0)
     """The start revision that the current stream has asked for."""
     _incomplete_events: list[Event] = field(init=False, default_factory=list)
@@ -109,6 +114,9 @@ class WatchState:
         # While a watch is catching up, the header's revision is ahead of the events, so resume after the last event.
         revision = events[-1].kv.mod_revision
         self.next_revision, self.seen_revision = revision + 1, max(self.seen_revision, revision)
+        if not self.request.filters:
+            kv = events[-1].kv
+            self.last_change = kv.key, revision, kv.value if events[-1].type == "PUT" else None
         return (WatchBatch(revision, events, header=head),)
 
     def _progress(self, head: Header, *, is_requested: bool) -> Sequence[WatchBatch]:
@@ -132,6 +140,19 @@ def replacement(seen_revision: int, cluster_id: int, current: Header) -> StoreRe
         reason = f"the store's cluster ID changed from {cluster_id:x} to {current.cluster_id:x}"
     else:
         return None
+    return _replaced(reason, current)
+
+
+def contradiction(delivered: LastChange, stored: RangeResult) -> StoreReplaced | None:
+    """Returns an error if `stored`, a read of the event's key at the event's revision, shows another history. A store
+    that was wiped and filled again can have the same cluster ID and a higher revision."""
+    _, revision, value = delivered
+    if [(kv.mod_revision, kv.value) for kv in stored.kvs] == ([] if value is None else [(revision, value)]):
+        return None
+    return _replaced(f"the store's history differs at revision {revision}", stored.header)
+
+
+def _replaced(reason: str, current: Header) -> StoreReplaced:
     return StoreReplaced(
         f"{reason}: it was restored or replaced", compact_revision=current.revision, header=current
     )

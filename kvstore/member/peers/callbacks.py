@@ -30,6 +30,8 @@ class PeerCallbacks:
     on_process_ended: Callable[[int], None]  # the peer has no open connection, and its port refuses new ones
     on_refused: Callable[[int, PeerWelcome], None]  # the peer rejects this member; called on every attempt
     check_hello: Callable[[PeerHello], PeerWelcome]  # checks the sender against the member list
+    on_other_cluster: Callable[[PeerHello], None] | None = None
+    """Called with a hello that is rejected because of its cluster ID."""
     data_id: Callable[[int], int]
     """Returns the data ID (the random ID of a data directory) that the cluster has recorded for a member, or 0 if none
     is recorded yet."""

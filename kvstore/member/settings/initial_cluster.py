@@ -100,6 +100,17 @@ def cluster_id(member_ids: Iterable[int]) -> int:
     return int.from_bytes(sha1(packed_ids).digest()[:8], "big")
 
 
+def varied_cluster_id(derived_id: int, random_bits: int) -> int:
+    """Returns the ID of a cluster that one member founds. Its lower half is random, so that clients notice a store that
+    was wiped. Its upper half is that of `derived_id`, for have_same_founder()."""
+    return derived_id ^ (random_bits & 0xFFFF_FFFF)
+
+
+def have_same_founder(cluster_id: int, other_id: int) -> bool:
+    """Returns whether two clusters were founded with the same peer URLs and token."""
+    return cluster_id >> 32 == other_id >> 32
+
+
 def initial_members(cluster: Mapping[str, Sequence[str]], token: str) -> dict[str, int]:
     """Returns the member IDs by name, given the peer URLs by name."""
     return {name: member_id(urls, token) for name, urls in cluster.items()}

@@ -69,6 +69,7 @@ class WatchService:
         self.fragment_bytes = context.config.max_request_bytes + (512 << 10)
         self._progress_interval_s = context.config.watch_progress_notify_interval_s
         self._next_progress_check = 0.0  # the time of the next check for idle watches
+        self._compact_revision = context.machine.compact_revision
         self.meter = WatchMeter()
         self.sends = 0
         # The last event response. Watchers of one key usually have separate streams and get identical bytes.
@@ -109,11 +110,24 @@ class WatchService:
     def tick(self) -> None:
         """Sends the progress notifications that are due."""
         now = self.context.now()
-        if now >= self._next_progress_check:  # not every tick: checking ten thousand streams takes 2 ms
+        if self.context.machine.compact_revision != self._compact_revision:
+            # A client whose last revision is compacted could not resume, even if it has missed nothing.
+            self._compact_revision = self.context.machine.compact_revision
+            self.context.machine.scheduler.for_each(
+                list(self._streams.values()), lambda stream: stream.notify_progress(now, is_due=True)
+            )
+        elif now >= self._next_progress_check:  # not every tick: checking ten thousand streams takes 2 ms
             self._next_progress_check = now + self._progress_interval_s * _PROGRESS_CHECK_FRACTION
             self.context.machine.scheduler.for_each(
-                list(self._streams.values()), lambda stream: stream.notify_progress(now)
+                list(self._streams.values()), lambda stream: stream.notify_progress(now, is_due=False)
             )
+
+    def announce_stop(self) -> None:
+        """Sends progress notifications before the member stops, so that a compaction during the restart does not end
+        the watches of keys that have not changed."""
+        now = self.context.now()
+        for stream in list(self._streams.values()):
+            stream.notify_progress(now, is_due=True)
 
     def progress_after(self, now: float) -> float:
         """Returns when an idle watch's next progress notification is due: after the configured interval, plus a jitter
@@ -391,9 +405,10 @@ class WatchStream:
 
     # From the service
 
-    def notify_progress(self, now: float) -> None:
-        for watch in self.watches.values():
-            if watch.progress_at is None or watch.progress_at > now or watch.watcher is None:
+    def notify_progress(self, now: float, *, is_due: bool) -> None:
+        """Notifies the watches that have asked for it and are due. With `is_due`, they all are."""
+        for watch in list(self.watches.values()):
+            if watch.progress_at is None or watch.watcher is None or (watch.progress_at > now and not is_due):
                 continue
             if self._hub.synced(watch.watcher):
                 watch.progress_at = self.service.progress_after(now)

@@ -70,6 +70,8 @@ async def found_cluster(config: Config, security: Dialing | None) -> tuple[WalMe
                     "a cluster runs already: joining it, as with --initial-cluster-state=existing", url=url
                 )
                 return await join_cluster(config, security), EMPTY_CONF
+    if len(ids) == 1:  # Several founders have to derive the same ID, but members that join later learn it.
+        cluster_id = initial_cluster.varied_cluster_id(cluster_id, random.SystemRandom().getrandbits(32))
     return _metadata(cluster_id, own_id), initial(tuple(ids.values()))
 
 

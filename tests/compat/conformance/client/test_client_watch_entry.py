@@ -100,6 +100,9 @@ class Store:
         if path == RANGE.path and (key := pb.RangeRequest.FromString(data[5:]).key) in self.rejections:
             peer.refuse(stream, *self.rejections[key])
             return
+        if path == RANGE.path and (revision := pb.RangeRequest.FromString(data[5:]).revision):
+            peer.answer(stream, pb.RangeResponse(kvs=[{"mod_revision": revision}]).SerializeToString())
+            return
         if path == PUT.path:
             self.change()
         response = pb.LeaseKeepAliveResponse(header=pb.ResponseHeader(revision=self.revision), TTL=9)
