@@ -6,6 +6,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any
 
+from kvstore.client.arguments import to_bytes
 from kvstore.client.recipes import election, singleton
 from kvstore.client.recipes._job import Job
 from kvstore.client.recipes.barrier import Barrier, DoubleBarrier
@@ -14,6 +15,7 @@ from kvstore.client.recipes.election import Leader, Leadership
 from kvstore.client.recipes.group import Group
 from kvstore.client.recipes.lock import Lock, ReadLock, Semaphore, WriteLock
 from kvstore.client.recipes.queue import PriorityQueue, Queue
+from kvstore.client.recipes.registration import Registration
 from kvstore.client.recipes.view import View
 from kvstore.client.requests import Key
 from kvstore.client.rpc._hints import takes_seconds
@@ -238,7 +240,7 @@ class RecipeMethods(ValueClient):
             await jobs.put("resize 17.jpg")
             print(await jobs.get())
 
-        `get()` waits until a value is available."""
+        `get()` waits until a value is available. `Queue.claim()` also keeps the value if its consumer crashes."""
         return Queue(self, name)
 
     def priority_queue(self, name: Key) -> PriorityQueue:
@@ -261,6 +263,16 @@ class RecipeMethods(ValueClient):
 
         No change is lost or counted twice."""
         return Counter(self, name)
+
+    @takes_seconds
+    def register(self, key: Key, value: str | bytes = b"", *, ttl_s: float = 10) -> Registration:
+        """Returns a key that stays in the store while this process runs, and returns after an outage.
+
+            async with client.register("workers/1", "ready") as me:
+                await me.show("busy")
+
+        `start()` registers the key in the background instead, even if the store is not reachable yet."""
+        return Registration(self, to_bytes(key), to_bytes(value), ttl_s)
 
     def group(self, name: Key) -> Group:
         """Returns a group of processes. A member leaves the group when its block exits or its lease expires.

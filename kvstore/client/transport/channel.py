@@ -140,6 +140,13 @@ class Channel:
             self._try_last(connection.address)
             self._dialing = asyncio.create_task(self._dial(), name=f"dial {self._endpoint.name}")
 
+    async def check(self, timeout_s: float) -> None:
+        """Applies replace_if_silent() to the current connection, and waits up to `timeout_s` more for a replacement."""
+        if self._connection is not None:
+            await self.replace_if_silent(self._connection, timeout_s)
+            if self._dialing is not None:
+                await asyncio.wait((self._dialing,), timeout=timeout_s)
+
     async def _dial(self) -> None:
         """Makes one attempt. After the dial timeout, one handshake may continue, because the server may have a queue of
         them. Newer attempts still start, because a load balancer may lead them to a better server."""

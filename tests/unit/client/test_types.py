@@ -38,7 +38,7 @@ def test_synchronous_classes_have_every_public_attribute_of_the_asynchronous_one
     sync_classes = [
         cls for _, cls in inspect.getmembers(sync, inspect.isclass) if cls.__module__ == sync.__name__
     ]
-    assert len(sync_classes) == 18
+    assert len(sync_classes) == 20
     for cls in sync_classes:
         public = {name for name in dir(getattr(client, cls.__name__)) if not name.startswith("_")}
         assert public <= set(dir(cls)), cls

@@ -189,35 +189,28 @@ async def barriers(client, done):
 
 
 async def queues(client, done):
-    """Every value is delivered once, unless a call reports that its outcome is unknown."""
-    received, put_count, unknown = [], 0, 0
+    """Every value is delivered once."""
+    received, put_count = [], 0
     all_put = asyncio.Event()
 
     async def read():
         # The reader is not canceled, because a canceled get() would return its value to the queue.
-        nonlocal unknown
         while True:
             is_last_round = all_put.is_set()
             try:
-                received.append(await client.queue("jobs").get(timeout_s=0.5))
-            except OutcomeUnknown:
-                unknown += 1
+                received.append(int(await client.queue("jobs").get(timeout_s=0.5)))
             except TimeoutError:
                 if is_last_round:
                     return
 
     readers = [asyncio.create_task(read()) for _ in range(2)]
     while not done.is_set():
-        try:
-            await client.queue("jobs").put(str(put_count))
-        except OutcomeUnknown:
-            unknown += 1
+        await client.queue("jobs").put(str(put_count))
         put_count += 1
         await asyncio.sleep(PAUSE_S)
     all_put.set()
     await asyncio.gather(*readers)
-    assert len(received) == len(set(received)), "a value was delivered twice"
-    assert put_count - unknown <= len(received) <= put_count, "a value is lost"
+    assert sorted(received) == list(range(put_count))
 
 
 async def counters(client, done):
