@@ -7,6 +7,8 @@ BAD_CONNECTION = 2
 INVALID_INPUT = 3
 BAD_FEATURE = 4
 INTERRUPTED = 5
+NO_MATCH = 6
+"""The store responded, but no key matched or a condition was false. etcdctl has no such status."""
 BAD_ARGUMENTS = 128
 
 

@@ -10,6 +10,7 @@ import click
 
 from kvstore import client as aio
 from kvstore.cli.failures import BAD_CONNECTION, bad_arguments
+from kvstore.cli.lease_ids import parse_lease_id
 from kvstore.cli.options import CommandGroup, Settings, switch, takes
 from kvstore.cli.run import ask, with_client, write
 from kvstore.cli.text import parse_duration_s, parse_int
@@ -22,7 +23,10 @@ RETRY_S = 0.2
 
 @click.group("lease", cls=CommandGroup)
 def lease() -> None:
-    """Manage leases. A key with a lease is deleted when the lease expires. Lease IDs are hexadecimal."""
+    """Manage leases. A key with a lease is deleted when the lease expires. Lease IDs are hexadecimal.
+
+    The decimal IDs that -w json and -w fields print are accepted too, if they have more than 16 digits.
+    """
 
 
 @lease.command("grant", example="lease grant 60")
@@ -118,6 +122,6 @@ def keep_alive(settings: Settings, text: str, once: bool) -> None:
 
 def _lease_id(text: str) -> int:
     try:
-        return parse_int(text, 16)
+        return parse_lease_id(text)
     except ValueError as error:
         raise bad_arguments(f"bad lease ID arg ({error}), expecting ID in Hex") from None

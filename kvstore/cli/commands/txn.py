@@ -7,6 +7,7 @@ import sys
 
 import click
 
+from kvstore.cli.failures import NO_MATCH, CommandFailed
 from kvstore.cli.inputs import input_lines
 from kvstore.cli.options import Command, Settings, switch, takes
 from kvstore.cli.process import tell_terminal
@@ -29,7 +30,8 @@ lazy from kvstore.client.rpc import methods
 )
 @takes("", "txn command does not accept argument")
 @switch("-i --interactive", "Prompt for each block.")
-def txn(settings: Settings, interactive: bool) -> None:
+@switch("--exit-status", f"Exit with status {NO_MATCH} if a condition is false.")
+def txn(settings: Settings, interactive: bool, exit_status: bool) -> None:
     """Run a transaction read from stdin.
 
     It has three blocks, each ended by an empty line: conditions, the operations to run if all of them are
@@ -50,4 +52,7 @@ def txn(settings: Settings, interactive: bool) -> None:
         request = read_txn(input_lines(lines.readline), prompt)
     finally:
         lines.detach()
-    write(printer.txn(ask(settings, methods.TXN, request, write=not is_read_only(request))))
+    response = ask(settings, methods.TXN, request, write=not is_read_only(request))
+    write(printer.txn(response))
+    if exit_status and not response.succeeded:
+        raise CommandFailed(None, NO_MATCH)

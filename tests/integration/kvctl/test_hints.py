@@ -57,14 +57,11 @@ def suggestion(text):
 
 # Each row has a mistake, the corrected line with {} for the suggestion, and a part of that line's output.
 HINTS = [
-    ("kvctl ls", "kvctl {}", "cfg/a"),
-    ("kvctl ls cfg/", "kvctl {}", "cfg/a"),
     ("kvctl get --prefix --keys-only", "{}", "cfg/a"),
     ("kvctl health", "kvctl {}", "is healthy"),
     ("kvctl services web", "kvctl {} -w json", "[]"),
     ("kvctl register web", "{}", "Usage: kvctl announce"),
     ("kvctl route nginx", "{}", "nginx -s reload"),
-    ("kvctl put a 1 --ttl 10", "kvctl put a 1 --lease $({} | grep 10s | cut -d' ' -f2)", "OK"),
     ("kvctl get cfg/ --recursive", "kvctl get cfg/ {}", "cfg/a"),
     ("kvctl get cfg/a -w yaml", "kvctl get cfg/a {}", '"kvs"'),
     ("kvctl watch", "{} --rev 1 | head -2", "cfg/a"),

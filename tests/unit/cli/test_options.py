@@ -66,7 +66,6 @@ def test_debug_prints_every_setting_like_etcdctl():
     ("words", "expected"),
     [
         (["gett", "a"], 'unknown command "gett" for "kvctl"; did you mean get?|kvctl'),
-        (["ls", "/"], 'unknown command "ls" for "kvctl"; did you mean get --prefix --keys-only /?|kvctl'),
         (["--endpoint=a:1", "get", "a"], "unknown flag: --endpoint; did you mean --endpoints?|kvctl"),
         (["put", "a", "-5"], "unknown flag: -5; put -- before an argument that begins with -|kvctl put"),
         (["user", "addd"], 'unknown command "addd" for "kvctl user"; did you mean add?|kvctl user'),

@@ -29,6 +29,8 @@ from kvstore.rpc import Methods, Status, StreamCall, StreamMethod, UnaryCall
 from kvstore.shared.scheduler import Job
 
 TTL_MAX_S: Final = 9_000_000_000
+_ID_MIN: Final = 10**16
+"""The lowest ID that the member chooses. In decimal, a lower one would also be a valid hexadecimal ID for kvctl."""
 
 
 class LeaseService:
@@ -66,7 +68,7 @@ class LeaseService:
     def new_id(self) -> int:
         while True:
             lease_id = self._random.getrandbits(63)
-            if lease_id and not self._context.machine.lessor.exists(lease_id):
+            if lease_id >= _ID_MIN and not self._context.machine.lessor.exists(lease_id):
                 return lease_id
 
     def revoke(self, call: UnaryCall, request: pb.LeaseRevokeRequest) -> None:
