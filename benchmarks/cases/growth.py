@@ -7,7 +7,7 @@ import resource
 import subprocess
 import time
 from collections import defaultdict
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import NamedTuple
 
@@ -109,6 +109,43 @@ async def backlog(kind, store, size):
     return {f"{kind}: a get from a backlog of {{}}": await store.member_ms(queue.get, count)}
 
 
+async def acknowledge(queue):
+    async with queue.claim():
+        pass
+
+
+async def claim_after_history(store, size):
+    """The history has the keys that claims leave behind, too."""
+    queue = await filled_queue(store, "queue", size)
+    await store.fill((f"__jobs/claimed/1/{number}/{time.time_ns()}", "v" * 100) for number in range(size))
+    for prefix in ("jobs/", "__jobs/"):
+        await store.client.delete(prefix, prefix=True)
+
+    async def put_and_claim():
+        await queue.put("job")
+        await acknowledge(queue)
+
+    await put_and_claim()
+    return {"queue: a put and a claim, {} delivered": await store.member_ms(put_and_claim, REPETITIONS)}
+
+
+async def claim_from_backlog(store, size):
+    queue = await filled_queue(store, "queue", size)
+    await acknowledge(queue)
+    return {
+        "queue: a claim from a backlog of {}": await store.member_ms(partial(acknowledge, queue), size // 20)
+    }
+
+
+async def open_claims(store, size):
+    queue = await filled_queue(store, "queue", size + REPETITIONS)
+    async with AsyncExitStack() as blocks:
+        for _ in range(size):
+            await blocks.enter_async_context(queue.claim())
+        cost_ms = await store.member_ms(partial(acknowledge, queue), REPETITIONS)
+    return {"queue: a claim beside {} open claims": cost_ms}
+
+
 async def deleted_keys(store, size):
     """Measures the first read of each range, because later ones skip the deleted keys."""
     figures = {}
@@ -192,6 +229,9 @@ ROWS = {
     "empty priority queue": (partial(empty_queue, "priority_queue"), 5_000, BOTH),
     "backlog": (partial(backlog, "queue"), 10_000, BOTH),
     "priority backlog": (partial(backlog, "priority_queue"), 10_000, BOTH),
+    "claim history": (claim_after_history, 5_000, BOTH),
+    "claim backlog": (claim_from_backlog, 10_000, BOTH),
+    "open claims": (open_claims, 100, BOTH),
     "deleted keys": (deleted_keys, 5_000, BOTH),
     "output formats": (output_formats, 10_000, BOTH),
     "preview": (preview, 2_000, (KVSTORE,)),
