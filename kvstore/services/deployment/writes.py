@@ -9,8 +9,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from kvstore.client import Client, Compare, KeyValue, LeaseNotFound, Op
 from kvstore.services.deployment.confirmations import RECONNECT_S
 from kvstore.services.deployment.decision import Swap
+from kvstore.services.deployment.names import aliases_of
 from kvstore.services.deployment.observation import HELD_BACK
-from kvstore.shared.instance import Instance, default_id, drain_key, drain_value, prefix, service_from_key
+from kvstore.shared.instance import Instance, drain_key, drain_value, prefix, service_from_key
 from kvstore.shared.shares import encode_share, share_key
 
 GROUP_SIZE = 60
@@ -50,7 +51,9 @@ class Writes:
             # A drain must not meet a later instance with the same ID, so it is bound to the container, or else to the
             # lease. With a tag, the split outlasts a restart, and leaves OLD as a standby.
             container_id = "" if request.tag else one.container_id
-            aliases = [one.name, default_id(one.address)][: 2 if one.key in stored else 1] if one.name else []
+            aliases = aliases_of(one)[
+                : 2 if one.key in stored else 1
+            ]  # The address of an absent one is a guess.
             value = self._written[drain_key(one.key)] = drain_value(now_ms, aliases, switched=container_id)
             put = Op.put(drain_key(one.key), value, lease=0 if container_id else stored[one.key].lease)
             operations.append(Op.txn(_unchanged(_with_drains([one.key]), stored), [put]))

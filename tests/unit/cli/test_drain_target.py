@@ -2,8 +2,7 @@
 
 import pytest
 
-from kvstore.cli.commands.services.drain_target import find_instances
-from kvstore.cli.failures import CommandFailed
+from kvstore.services.deployment.names import UnresolvedName, find_instances
 from kvstore.shared.instance import Instance, drain_key, drain_value, encode
 
 FIRST = Instance("web", "a:web-1", "10.0.0.1:80", name="web-1")
@@ -26,7 +25,7 @@ def test_container_is_found(wanted):
     ("wanted", "error"), [("web-1", "use web/a:web-1 or web/b:web-1"), ("api/web-2", "no instance is named")]
 )
 def test_ambiguous_or_unknown_name_is_rejected(wanted, error):
-    with pytest.raises(CommandFailed, match=error):
+    with pytest.raises(UnresolvedName, match=error):
         find_instances(wanted, keys_of(FIRST, SAME_NAME_AS_FIRST, SECOND), undo=False)
 
 
@@ -59,5 +58,5 @@ def test_container_name_refers_to_all_of_its_services():
 @pytest.mark.parametrize("name", ["", "db"])
 def test_same_id_on_different_hosts_is_ambiguous(name):
     twins = [Instance(host, "primary", "10.0.0.1:80", host=host, name=name) for host in "ab"]
-    with pytest.raises(CommandFailed, match="use a/primary or b/primary"):
+    with pytest.raises(UnresolvedName, match="use a/primary or b/primary"):
         find_instances("primary", keys_of(*twins), undo=False)

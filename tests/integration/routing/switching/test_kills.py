@@ -111,9 +111,7 @@ class Deployment:
             return None
 
         clock, client = [0.0], MortalClient(self.client, after_write)
-        switch = Switch(
-            request, Surroundings(lines.append, no_container, lambda name, values: dict.fromkeys(values))
-        )
+        switch = Switch(request, Surroundings(lines.append, no_container))
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(switch_module, "monotonic", lambda: clock[0])
             patch.setattr(switch_module, "sleep", pause)

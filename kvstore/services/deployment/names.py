@@ -1,4 +1,4 @@
-"""Finds the instances that the argument of `kvctl drain` refers to."""
+"""Finds the instances that the argument of `kvctl drain` or `kvctl services switch` refers to. Pure."""
 
 from __future__ import annotations
 
@@ -6,9 +6,6 @@ import contextlib
 import json
 from collections.abc import Mapping
 
-import click
-
-from kvstore.cli.failures import CommandFailed
 from kvstore.shared.instance import (
     ROOT,
     Instance,
@@ -21,7 +18,11 @@ from kvstore.shared.instance import (
 )
 
 
-class UnknownInstance(CommandFailed):
+class UnresolvedName(Exception):
+    """A name does not identify one instance or host. The argument is the message for the user."""
+
+
+class UnknownInstance(UnresolvedName):
     """No instance has the given name."""
 
 
@@ -29,14 +30,11 @@ def find_instances(argument: str, stored: Mapping[bytes, bytes], *, undo: bool) 
     """Returns the aliases, by key, of the instances that [SERVICE/]INSTANCE refers to.
 
     An ID takes precedence over an alias, which is a container's name or address. `stored` holds all keys below ROOT.
-    With `undo`, drained instances are found even if they are not announced. Raises CommandFailed unless the
-    matches are one instance, or the services of one container.
+    With `undo`, drained instances are found even if they are not announced. Raises InvalidInstance for an invalid name,
+    and UnresolvedName unless the matches are one instance, or the services of one container.
     """
     service, _, name = argument.rpartition("/")
-    try:
-        check_name("instance", name)
-    except InvalidInstance as error:
-        raise click.UsageError(str(error)) from None
+    check_name("instance", name)
     announced_aliases: dict[bytes, list[str]] = {}
     drained_aliases: dict[bytes, list[str]] = {}
     hosts: dict[bytes, str] = {}
@@ -47,7 +45,7 @@ def find_instances(argument: str, stored: Mapping[bytes, bytes], *, undo: bool) 
             with contextlib.suppress(InvalidInstance):
                 instance = decode(key, value)
                 hosts[key] = instance.host
-                announced_aliases[key] = _aliases_of(instance)
+                announced_aliases[key] = aliases_of(instance)
         elif undo:
             drained_aliases[instance_key] = _aliases(value)
     all_aliases = drained_aliases | announced_aliases
@@ -70,12 +68,12 @@ def find_instances(argument: str, stored: Mapping[bytes, bytes], *, undo: bool) 
             f"no instance is named {argument}; kvctl services lists the announced instances"
         )
     names = " or ".join(key.decode().removeprefix(ROOT) for key in sorted(matches))
-    raise CommandFailed(f"{argument} is the name of {len(matches)} instances: use {names}")
+    raise UnresolvedName(f"{argument} is the name of {len(matches)} instances: use {names}")
 
 
 def find_host_instances(host: str, stored: Mapping[bytes, bytes]) -> dict[bytes, list[str]]:
     """Returns the aliases, by key, of the instances that a host announces, and of those that were drained with the host
-    and are not announced now. `stored` holds all keys below ROOT. Raises CommandFailed if there are none."""
+    and are not announced now. `stored` holds all keys below ROOT. Raises UnresolvedName if there are none."""
     found: dict[bytes, list[str]] = {}
     hosts = set()
     for key, value in sorted(stored.items()):
@@ -84,14 +82,14 @@ def find_host_instances(host: str, stored: Mapping[bytes, bytes]) -> dict[bytes,
                 instance = decode(key, value)
                 hosts.add(instance.host)
                 if instance.host == host:
-                    found[key] = _aliases_of(instance)
+                    found[key] = aliases_of(instance)
         else:
             hosts.add(drained_host(value))
             if drained_host(value) == host:
                 found.setdefault(instance_key, _aliases(value))
     if not found:
         known = ", ".join(sorted(hosts - {""})) or "none"
-        raise CommandFailed(f"no instance is on the host {host} (hosts with instances: {known})")
+        raise UnresolvedName(f"no instance is on the host {host} (hosts with instances: {known})")
     return found
 
 
@@ -103,7 +101,8 @@ def drained_host(drain_value: bytes) -> str:
         return ""
 
 
-def _aliases_of(instance: Instance) -> list[str]:
+def aliases_of(instance: Instance) -> list[str]:
+    """Returns the name and the address of a container, or [] for any other instance."""
     return [instance.name, default_id(instance.address)] if instance.name else []
 
 
