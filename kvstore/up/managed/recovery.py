@@ -16,7 +16,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from kvstore.certs.authority import Authority, new_key
-from kvstore.hosts import founding, store, users, vault
+from kvstore.hosts import founding, removal, store, users, vault
 from kvstore.hosts.records import MEMBER, Fleet, Host, HostsError, label
 from kvstore.hosts.registrar import Registrar, read_copy
 from kvstore.shared.system.durable import move_into_place, write_file
@@ -85,6 +85,14 @@ async def recover(files: HostFiles, request: Request, scratch: Path, restored: P
         member_hosts = [*_member_hosts(fleet), *_member_hosts(copy)]
         if restored is not None:
             await _require_stopped(member_hosts, files.endpoints())
+        name = request.name or old.name
+        if not old.id and (replaced := _predecessor(fleet, request)):
+            name, member_hosts = replaced.name, [host for host in member_hosts if host.id != replaced.id]
+            await users.revoke(client, [label("host", replaced.id)])
+            await removal.demote(
+                client, fleet, replaced
+            )  # Otherwise the purge could remove the recovered member.
+            await removal.purge(client, replaced)
         if request.replaces_secrets:
             secret = await new_secrets.replace_all(
                 client, files, secret, Authority.create(new_key(), CA_VALIDITY)
@@ -94,9 +102,7 @@ async def recover(files: HostFiles, request: Request, scratch: Path, restored: P
             await founding.replace_ca(client, secret, Authority.create(new_key(), CA_VALIDITY), {})
         if label("host", old.id) in await users.revoked(client):
             files.remove(layout.ID_KEY)  # A removed ID is refused forever, so this becomes a new host.
-        applicant = enrollment.prepare(
-            files, name=request.name or old.name, address=request.address, is_member=True
-        )
+        applicant = enrollment.prepare(files, name=name, address=request.address, is_member=True)
         applicant = replace(applicant, has_member_data=True)
         # A backup does not know the recoveries that came after it, so the clock orders them.
         reply = await founding.start_generation(
@@ -113,6 +119,17 @@ async def recover(files: HostFiles, request: Request, scratch: Path, restored: P
     files.remove(layout.RECOVERY_MARKER)
     former = {host.name for host in member_hosts if host.id not in (state.id, old.id)}
     return Recovered(f"{state.name} at {state.address}", key_count, sorted(former), old_data, to_review)
+
+
+def _predecessor(fleet: Fleet, request: Request) -> Host | None:
+    """Returns the member host that a host with an empty directory replaces: the one that --name names, or else the one
+    with its address. An equal host name proves nothing, because machines from one image often share it."""
+    found = [
+        host
+        for host in _member_hosts(fleet)
+        if (host.name == request.name if request.name else host.address == request.address)
+    ]
+    return found[0] if len(found) == 1 else None
 
 
 def _member_hosts(fleet: Fleet) -> list[Host]:
