@@ -17,7 +17,12 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol, cast
 from urllib.parse import unquote, urlsplit
 
-from kvstore.member.archive.volumes import create_root, require_mounted, wait_until_mounted
+from kvstore.member.archive.volumes import (
+    create_root,
+    require_mounted,
+    require_persistent,
+    wait_until_mounted,
+)
 from kvstore.member.settings.values import archive_url
 from kvstore.member.settings.values import redacted as redacted
 from kvstore.shared.disk_sync import sync_directory
@@ -225,6 +230,10 @@ class Folder:
             is_missing = error.errno in _MISSING_ERRNOS
             if is_missing and not os.path.exists(self._path):
                 self._root_stat = None
+                try:
+                    require_persistent(self._path)
+                except OSError as refusal:
+                    raise StoreFailed(f"{self._path} does not exist: {refusal.strerror}") from None
                 raise StoreFailed(
                     f"{self._path} does not exist: is its disk mounted? For a new archive, create the directory"
                 ) from None

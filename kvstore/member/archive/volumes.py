@@ -1,4 +1,5 @@
-"""Keeps an archive, a log or a host's directory off the disk that lies under the mount point of a missing volume.
+"""Keeps an archive, a log or a host's directory off the disk that lies under the mount point of a missing volume,
+and keeps backups off the file system that is deleted with a container.
 
 No function accesses a mounted file system that does not lead to the archive, because its server may hang.
 """
@@ -15,15 +16,37 @@ from pathlib import Path
 _POLL_S = 1.0
 _LINKS_MAX = 40  # Linux follows no more symbolic links in one path.
 _MOUNTS = "/proc/self/mounts"
+_MAIN_COMMAND = "/proc/1/cmdline"
 _SYSTEM_PARTITIONS = {Path("/opt"), Path("/srv"), Path("/var")}
+_CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv")
+_OWN_PROGRAM = re.compile(rb"(^|[/\0 ])(kvstore|kvctl|etcd|up/supervisor\.py)[\0 ]")
 REQUIRE_VOLUMES = "_KVSTORE_REQUIRE_VOLUMES"
 """The variable with which kvstore-up.service turns on require_volume(). That unit runs as root, so no permission keeps
 it from writing under the mount point of a missing volume."""
 
 
+def require_persistent(path: str) -> None:
+    """Raises OSError if the path would be deleted with the container that runs kvstore. A container whose main process
+    is another program, such as systemd or a developer's shell, is not recreated for an upgrade of kvstore."""
+    try:
+        is_ours = any(map(os.path.exists, _CONTAINER_MARKERS)) and _OWN_PROGRAM.search(
+            Path(_MAIN_COMMAND).read_bytes()
+        )
+    except OSError:
+        return
+    if is_ours and not _read_table(_MOUNTS).keys() & _ancestors(path)[:-1]:
+        raise OSError(
+            errno.ENODEV,
+            "the directory is on the container's own file system, which an upgrade deletes; mount a volume there, as "
+            "with `docker run -v` or `volumes` in Compose",
+            path,
+        )
+
+
 def require_mounted(path: str, table: str = "/etc/fstab") -> None:
     """Raises OSError if the path is on a volume that is listed in the table, but is not mounted. Only volumes below
-    the one that now holds the path count."""
+    the one that now holds the path count. It also calls require_persistent()."""
+    require_persistent(path)
     ancestors, mounted = _ancestors(path), _read_table(_MOUNTS)
     unrelated = mounted.keys() - {*ancestors, *Path(path).parents}
     listed = {_resolve(point, unrelated): options for point, options in _read_table(table).items()}
