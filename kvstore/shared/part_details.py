@@ -42,6 +42,17 @@ class MemberDetails(Details):
 
 
 @dataclass(frozen=True)
+class SnapshotDetails(Details):
+    """What the agent knows about the hourly snapshots."""
+
+    directory: str = ""  # "" if they are off
+    is_chosen: bool = False  # whether the operator has named the directory
+    name: str = ""  # of the latest snapshot
+    current_s: float = 0.0  # the Unix time at which the store last had the content of that snapshot
+    problem: str = ""  # why the last attempt has failed
+
+
+@dataclass(frozen=True)
 class ContainerDetails(Details):
     """What the announcer has found about one service of a container."""
 

@@ -4,10 +4,11 @@
      "parts": [{"name": "proxy", "pid": 7, "state": …, "problem": "", "restarts": 0, "has_failed": false,
                 "details": {}}],
      "findings": ["…"],
+     "snapshots": {…},
      "warnings": ["…"],
      "flags": {…}}
 
-"details" is a record of shared/part_details.py.
+"details" and "snapshots" are records of shared/part_details.py. The latter is null until the agent has reported.
 
 "findings" are the problems that remain although every part works. They do not make the host unhealthy,
 because a restart would not solve them. "flags" is for the agent and `kvctl host`, and can contain credentials, so only

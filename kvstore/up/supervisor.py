@@ -61,6 +61,7 @@ class Supervisor:
         self._launch, self._planner = launch, Planner(launch)
         self._late_ports = LatePorts(launch)
         self._port_findings: list[str] = []
+        self._snapshots: object = None  # as the agent has last reported them
         self._children: dict[str, Child] = {}
         self._decisions = Supervision((), launch.is_new, self._log.say)
         self._directory, self._lock, self._summary = launch.directory, launch.lock, ""
@@ -195,6 +196,8 @@ class Supervisor:
                     os.utime(self._lock)  # An idle agent asks for the state only after this file has changed.
             with contextlib.suppress(KeyError, ValueError, TypeError, RecursionError):
                 child.findings = [str(finding) for finding in json.loads(variables["X_FINDINGS"])]
+            with contextlib.suppress(KeyError, ValueError, RecursionError):
+                self._snapshots = json.loads(variables["X_SNAPSHOTS"])
             # A host that the agent has just changed must not be reported as ready.
             if "X_AGENT" in variables:
                 self._next_check_at = self._now
@@ -259,6 +262,7 @@ class Supervisor:
             "status": self._decisions.status(self._now),
             "parts": parts,
             "findings": findings + self._port_findings,
+            "snapshots": self._snapshots,
             "warnings": [warning for warnings in self._warnings.values() for warning in warnings],
             "flags": {
                 "settings": given.settings,

@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 import click
 
@@ -16,9 +17,9 @@ from kvstore.cli.host_failures import host_failures
 from kvstore.cli.options import CONNECTION, DURATIONS, Command, Settings, flag, switch
 from kvstore.cli.text import format_duration
 from kvstore.hosts.records import Refused
-from kvstore.member.archive.volumes import require_volume
+from kvstore.member.archive.volumes import require_persistent, require_volume
 from kvstore.shared.path_checks import exists
-from kvstore.up import docker, membership, ports, start, supervisor
+from kvstore.up import docker, layout, membership, ports, start, supervisor
 from kvstore.up.directory import DEFAULT_PATH, HostDirectory
 from kvstore.up.flags import archive_settings, checked_address, https_settings
 from kvstore.up.kinds import Host, Unmanaged, identify
@@ -37,6 +38,10 @@ Examples:
 \b
   # Flags after -- are those of `kvctl route builtin`:
   kvctl up --acme-email admin@shop.example -- --status-listen 127.0.0.1:8001
+
+\b
+  # Hourly snapshots on another disk:
+  kvctl up --acme-email admin@shop.example --snapshot-dir /mnt/backup/kvstore
 
 \b
   # Plain HTTP, without root:
@@ -83,6 +88,12 @@ _PORT = click.IntRange(1, 65535)
     "Back up a new cluster continuously to file:///DIRECTORY or s3://BUCKET/PREFIX, encrypted with cluster.secret. "
     "Needs --address.",
 )
+@flag(
+    "--snapshot-dir DIR",
+    "Directory in which a member host saves a snapshot every hour.  [default: snapshots in --dir]",
+    default=None,
+)
+@switch("--no-snapshots", "Save no hourly snapshots.")
 @flag("--client-port PORT", "Port for clients.", type=_PORT, default=2379, show_default=True)
 @flag("--peer-port PORT", "Port for traffic between members.", type=_PORT, default=2380, show_default=True)
 @click.argument("proxy_flags", nargs=-1, metavar="[-- PROXY FLAGS]")
@@ -123,6 +134,11 @@ def _prepare(
             "--archive needs --address at the first start; for an existing cluster, run `kvctl host adopt` and "
             "`kvctl host settings --archive URL`"
         )
+    if is_first_start and not is_joined and (url := urlsplit(given.archive.get("url", ""))).scheme == "file":
+        require_persistent(
+            unquote(url.path)
+        )  # A host that has sites starts anyway, and reports the archive's failure.
+    os.environ[layout.SNAPSHOTS_VARIABLE] = _snapshot_directory(options, directory)
     launch.engine, given.connection = docker.find_engine(options["engine"]), _given_connection(settings)
     if given.connection and (is_joined or request.address or request.name or not proxy_options):
         raise bad_arguments(
@@ -136,6 +152,16 @@ def _prepare(
         # Docker may only be late, so it takes precedence as soon as its socket appears.
         launch.engine, launch.awaited_path = docker_url, docker.SOCKET
     return launch
+
+
+def _snapshot_directory(options: Mapping[str, Any], directory: HostDirectory) -> str:
+    """Returns the directory of the hourly snapshots, or "" if they are off. Raises CommandFailed and OSError."""
+    if (chosen := options["snapshot_dir"]) is None:
+        return "" if options["no_snapshots"] else str(directory.path / layout.SNAPSHOTS)
+    if not chosen or options["no_snapshots"]:
+        raise bad_arguments("give either --snapshot-dir with a directory, or --no-snapshots")
+    require_persistent(chosen)
+    return os.path.abspath(str(chosen))
 
 
 def _request(options: Mapping[str, Any], host: Host) -> membership.Request:

@@ -32,6 +32,7 @@ from kvstore.up.files import HostFiles
 from kvstore.up.kinds import ANNOUNCER_USER, Host, Managed, identify
 from kvstore.up.managed import address
 from kvstore.up.managed.state import HostState
+from kvstore.up.snapshots.schedule import Schedule
 from kvstore.up.status import part_of, query
 
 ROUND_S = 1.5
@@ -52,11 +53,13 @@ class Agent:
         self.files, self._has_own_process = HostFiles(path), has_own_process
         self.health = Health()
         self.has_followed = False
+        self._snapshots = Schedule(self.files)
 
     async def run(self) -> None:
         """Runs until it is canceled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._send_heartbeats())
+            group.create_task(self._snapshots.run())
             while True:
                 with self.health.attempt(FOLLOW):
                     await self._run_in_role()
@@ -69,7 +72,10 @@ class Agent:
             await asyncio.sleep(until_tick_s())
 
     def notify(self) -> None:
-        lines = [f"X_FINDINGS={json.dumps(self.health.findings)}"]
+        lines = [
+            f"X_FINDINGS={json.dumps(self.health.findings)}",
+            f"X_SNAPSHOTS={self._snapshots.details.encode()}",
+        ]
         if self._has_own_process:
             lines += ["WATCHDOG=1", "READY=1"] if self.has_followed else ["WATCHDOG=1"]
         if self.has_followed or self.health.problem:

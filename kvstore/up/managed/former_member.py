@@ -12,7 +12,7 @@ from kvstore.up.files import HostFiles, is_log_set_aside
 
 _COPIES = (layout.CLUSTER_SECRET, layout.RECORDS_COPY, layout.ARCHIVE_SEEN, layout.ARCHIVE)
 """The files that every member host has. The last one marks a former member, so an interrupted removal continues."""
-_KEPT = (f"{layout.MEMBER_DATA}.*", f"{layout.CLUSTER_SECRET}.*", layout.ARCHIVE_KEY)
+_KEPT = (f"{layout.MEMBER_DATA}.*", f"{layout.CLUSTER_SECRET}.*", layout.ARCHIVE_KEY, layout.SNAPSHOTS)
 
 
 def delete_secrets(files: HostFiles) -> bool:

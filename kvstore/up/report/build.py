@@ -9,6 +9,7 @@ from kvstore.services.certificates.plain_hosts import https_hosts
 from kvstore.shared.instance import Instance, State
 from kvstore.shared.routes import Route
 from kvstore.up.report.access import bypass_problems, unclaimed_rules_warnings
+from kvstore.up.report.backup import backup
 from kvstore.up.report.certificates import add_certificate
 from kvstore.up.report.cluster import cluster_problems, cluster_warnings, part_entry
 from kvstore.up.report.containers import add_containers
@@ -57,13 +58,15 @@ def build(facts: Facts, now_ms: int) -> dict[str, Any]:
     ]
     site_entries = sorted(sites.values(), key=lambda site: site.name)
     sections = [[part_entry(part, facts) for part in facts.parts], site_entries, services, containers]
-    problems = [*facts.problems, *cluster_problems(facts), *bypass_problems(facts)]
-    warnings = [*facts.warnings, *cluster_warnings(facts)]
+    snapshots = backup(facts, now_ms)
+    problems = [*facts.problems, *cluster_problems(facts), *bypass_problems(facts), *snapshots.problems]
+    warnings = [*facts.warnings, *cluster_warnings(facts), *snapshots.warnings]
     if facts.routes is not None:
         warnings += unclaimed_rules_warnings(facts.routes)
     return {
         "ok": not problems and not any(entry.problems for entries in sections for entry in entries),
         "problems": problems,
         "warnings": warnings,
+        "backup": snapshots.entry,
         **{name: [*map(Entry.to_json, entries)] for name, entries in zip(SECTIONS, sections, strict=True)},
     }

@@ -12,7 +12,7 @@ from kvstore.pb.etcdserverpb_pb2 import KvstoreMemberBehind
 from kvstore.services.certificates.records import Records
 from kvstore.shared.crash_notes import Crash
 from kvstore.shared.instance import Instance
-from kvstore.shared.part_details import AnnouncerDetails, ProxyDetails
+from kvstore.shared.part_details import AnnouncerDetails, ProxyDetails, SnapshotDetails
 from kvstore.shared.routes import InvalidRoute, Route, RouteTable, parse_route
 from kvstore.shared.shares import TrafficSplit
 from kvstore.up.decisions import ANNOUNCER, MEMBER, PROXY
@@ -58,6 +58,7 @@ class Facts:
         default_factory=dict
     )  # those that the user has named, with the error
     absent_hosts: Sequence[str] = ()
+    snapshots: SnapshotDetails | None = None
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
