@@ -8,7 +8,7 @@ from kvstore.cli.failures import BAD_FEATURE, CommandFailed
 
 LINUX_ONLY = ("announce", "route dns", "route haproxy", "up")
 """The commands that use socket options or /proc files that only Linux has."""
-NOT_ON_WINDOWS = ("route", "snapshot restore", "archive", "migrate")
+NOT_ON_WINDOWS = ("deploy", "route", "snapshot restore", "archive", "migrate")
 """The commands that need POSIX signals, file locks or directory handles."""
 
 
