@@ -361,8 +361,8 @@ verify-previous: $(STAMP) ## compare results and CPU time with the last release 
 verify-speed: $(STAMP) ## compare only a member's CPU time with the last release's (2 minutes)
 	$(COMPARE) --parts costs --areas store watch
 
-verify-containers: $(STAMP) ## test the image, labels and Compose file with real Docker and Podman engines; needs root (20 minutes); ROUNDS=n
-	CONTAINERS=1 $(PYTEST) tests/system/containers --timeout 1200
+verify-containers: $(STAMP) $(CONDA) ## test the image, labels, Compose files and `kvctl deploy` with real Docker and Podman engines; needs root (40 minutes); ROUNDS=n
+	CONTAINERS=1 $(PYTEST) tests/system/containers tests/system/releases --timeout 1200
 
 chaos: $(STAMP)  ## inject concurrent faults into real clusters; needs root (25 minutes); HOURS=n, JOBS=n, SEED=n, SERVER=/path/of/etcd, RECORD=1
 	$(RUN) -m tests.system.chaos --seed $(or $(SEED),1) $(if $(HOURS),--hours $(HOURS)) $(if $(JOBS),--jobs $(JOBS)) \

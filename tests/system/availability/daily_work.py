@@ -16,7 +16,7 @@ async def follow_guide(fleet):
     """Follows the guide on a TutorialFleet that has been started, and checks the result of each step."""
     setup, deploy, roll_back, drain, undrain, begin, end = (block.text for block in blocks(PAGE.read_text()))
     first, _, last = fleet.hosts
-    path = f"{_write_ssh(fleet)}:{os.environ['PATH']}"
+    path = f"{_write_ssh(fleet)}:{fleet.product.bin}:{os.environ['PATH']}"
     recipe, variables = fleet.recipe, fleet.directory / "variables"
     variables.touch()
 

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import time
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -59,8 +60,8 @@ def row(group, site):
 
 
 containers, store = row("Containers", Server), row("Store", Fleet)
-script = row("The tutorial's deployment script", TutorialServer)
-fleet_script = row("The script on three hosts", TutorialFleet)
+deployment = row("`kvctl deploy`", TutorialServer)
+fleet_deployment = row("`kvctl deploy` on three hosts", TutorialFleet)
 network, hosts = row("Network", Fleet), row("Hosts", Fleet)
 
 
@@ -286,37 +287,38 @@ async def restart_saturated_gunicorn(server):
     await restart(server, "web1")
 
 
-# The tutorial's deployment script
+# kvctl deploy
 
 
 async def deploy_and_roll_back(site):
     await site.start()
-    for version in ("v2", "v1"):
-        assert await site.recipe.deploy(version) == 0
-        await site.recipe.assert_only(version)
+    assert await site.recipe.deploy("v2") == 0
+    await site.recipe.assert_only("v2")
+    assert await site.recipe.deploy("", "--rollback") == 0
+    await site.recipe.assert_only("v1")
 
 
-async def deploy_broken(site, address):
+async def deploy_broken(site, switch):
     await site.start()
-    (site.switches / f"v2-{address}.broken").touch()
-    assert await site.recipe.deploy("v2") == 1
+    (site.switches / switch).touch()
+    assert await site.recipe.deploy("v2", "--timeout=20s") == 1
     await site.recipe.assert_only("v1")
     assert site.recipe.versions_served() == {"v1"}
 
 
-async def kill_deployment(site, address, *, is_switch_killed_first):
-    """Kills the script while its switch waits for the replicas of one host, and runs the script again."""
+async def kill_deployment(site, address, *, is_lock_killed_first):
+    """Kills the command while it waits for the replicas of one host, and runs it again."""
     await site.start()
     recipe, starting = site.recipe, site.switches / f"v2-{address}.broken"
     starting.touch()
-    for is_script_killed in (False, True) if is_switch_killed_first else (True,):
-        deployment = await recipe.start_deployment("v2")
-        await deployment.wait_line("waiting: .* are ready", 90)
-        if is_script_killed:
-            os.killpg(deployment.pid, signal.SIGKILL)  # The switch continues in its container.
+    for is_command_killed in (False, True) if is_lock_killed_first else (True,):
+        command = await recipe.start_deployment("v2")
+        await command.wait_line("waiting: .* is not ready", 90)
+        if is_command_killed:
+            os.killpg(command.pid, signal.SIGKILL)
         else:
-            await recipe.kill_switch()
-            assert await deployment.wait_exit() == 1
+            await recipe.kill_lock()
+            assert await command.wait_exit() == 1
             await recipe.assert_only("v1")
     assert recipe.versions_served() == {"v1"}
     starting.unlink()
@@ -324,56 +326,94 @@ async def kill_deployment(site, address, *, is_switch_killed_first):
     await recipe.assert_only("v2")
 
 
-@script()
-async def script_deploys(server):
+@deployment()
+async def deploy_and_rollback(server):
     """A deployment of two replicas, and its rollback."""
     await deploy_and_roll_back(server)
 
 
-@script()
-async def script_with_broken_version(server):
+@deployment()
+async def deploy_broken_version(server):
     """A deployment of a version that fails its check."""
-    await deploy_broken(server, LOCAL)
+    await deploy_broken(server, f"v2-{LOCAL}.broken")
 
 
-@script()
-async def script_killed(server):
-    """The switch is killed, then the script is, and the script runs again."""
-    await kill_deployment(server, LOCAL, is_switch_killed_first=True)
+@deployment()
+async def deploy_killed(server):
+    """The process that holds the lock is killed, then the command is, and the command runs again."""
+    await kill_deployment(server, LOCAL, is_lock_killed_first=True)
 
 
-@script(
+@deployment(
     {BUILTIN: Limit(GET_VISITORS, 2 * POST_VISITORS, "A request that has met two crashes is not repeated.")}
 )
-async def script_rolls_back_a_crash(server):
+async def rollback_of_a_crash(server):
     """A rollback while both new replicas keep crashing."""
     await server.start()
     assert await server.recipe.deploy("v2") == 0
     (server.switches / f"v2-{LOCAL}.crashes").touch()
     await asyncio.sleep(1)
-    assert await server.recipe.deploy("v1") == 0
+    assert await server.recipe.deploy("", "--rollback") == 0
     await server.recipe.assert_only("v1")
 
 
-@fleet_script()
+@fleet_deployment()
 async def fleet_deploys(fleet):
     """A deployment of six replicas and three workers, and its rollback."""
     await deploy_and_roll_back(fleet)
 
 
-@fleet_script()
+@fleet_deployment()
 async def fleet_with_broken_host(fleet):
     """A deployment of a version that fails its check on one host."""
-    await deploy_broken(fleet, "10.0.0.3")
+    await deploy_broken(fleet, "v2-10.0.0.3.broken")
 
 
-@fleet_script()
-async def fleet_script_killed(fleet):
-    """The script is killed, and runs again."""
-    await kill_deployment(fleet, "10.0.0.3", is_switch_killed_first=False)
+@fleet_deployment()
+async def fleet_with_crashing_workers(fleet):
+    """A deployment of a version whose workers crash."""
+    await deploy_broken(fleet, "v2-worker.crashes")
 
 
-@fleet_script()
+@fleet_deployment()
+async def fleet_canary(fleet):
+    """A canary is rolled back, and a second one is promoted."""
+    await fleet.start()
+    for end, version in (("--rollback", "v1"), ("--promote", "v2")):
+        assert await fleet.recipe.deploy("v2", "--canary=10%") == 0
+        await fleet.until_served(1, "v2")
+        assert await fleet.recipe.deploy("", end) == 0
+        await fleet.recipe.assert_only(version)
+
+
+@fleet_deployment()
+async def fleet_rollback_without_a_host(fleet):
+    """A rollback while a drained host is off, which then returns with the rejected version."""
+    await fleet.start()
+    recipe = fleet.recipe
+    assert await recipe.deploy("v2") == 0
+    host = fleet.entrances.pop()
+    await recipe.kvctl("drain", "--host", host.name)
+    await fleet.settle()
+    await host.shut_down()
+    assert await recipe.deploy("", "--rollback") == 0
+    await recipe.assert_only("v1", but=host.address)
+    since = time.monotonic()
+    await host.boot()
+    await recipe.kvctl("drain", "--host", host.name, "--undo")
+    fleet.entrances.append(host)
+    assert await recipe.deploy("v1") == 0
+    await recipe.assert_only("v1")
+    assert all(name.startswith("v1") for name in fleet.columns[BUILTIN].served_since(since))
+
+
+@fleet_deployment()
+async def fleet_deploy_killed(fleet):
+    """The command is killed, and runs again."""
+    await kill_deployment(fleet, "10.0.0.3", is_lock_killed_first=False)
+
+
+@fleet_deployment()
 async def fleet_host_reboots(fleet):
     """A host reboots after `kvctl drain --host`."""
     await fleet.start()
@@ -386,7 +426,7 @@ async def fleet_host_reboots(fleet):
     fleet.entrances.append(host)
 
 
-@fleet_script()
+@fleet_deployment()
 async def daily_work(fleet):
     """The guide to daily work: a deployment, a rollback, a reboot and a maintenance page."""
     await fleet.start()

@@ -1,9 +1,10 @@
-"""A server and a fleet that deploy with the Compose file and script of docs/tutorials/deploy.md."""
+"""A server and a fleet on which `kvctl deploy` applies the Compose file of docs/tutorials/deploy.md."""
 
 import asyncio
 import json
 import os
 import random
+import re
 import shutil
 import signal
 import subprocess
@@ -20,7 +21,6 @@ from tests.system.containers.hosts import import_image
 from tools.code_blocks import blocks
 from tools.launcher.hosts import run_shell
 from tools.launcher.programs import require_program
-from tools.launcher.waiting import until
 
 PAGE = Path(__file__).parents[3] / "docs/tutorials/deploy.md"
 VERSIONS = ("v1", "v2")
@@ -29,79 +29,80 @@ LOCAL = "127.0.0.1"
 
 
 class Recipe:
-    """The tutorial's files. Only the list of hosts is changed, and an override file adds the commands, the mounts and
-    Traefik's labels. An instance's name is VERSION-ADDRESS."""
+    """The tutorial's Compose file. Only the list of hosts is changed, and an override file adds the commands, the
+    mounts and Traefik's labels. An instance's name is VERSION-ADDRESS."""
 
     def __init__(self, site, dockers, environment):
-        """`dockers` has a function that runs docker for each host's address. `environment` is the script's."""
+        """`dockers` has a function that runs docker for each host's address. `environment` is that of kvctl."""
         self._site, self._dockers, self._environment = site, dockers, environment
         self._first, self._project = next(iter(dockers.values())), site.directory / "shop"
 
-    async def install(self, up_directory):
-        """Writes the files, and deploys v1. `up_directory` belongs to the first host's `kvctl up`, which is ready."""
-        files = {block.label: block.text for block in blocks(PAGE.read_text())}
-        files["deploy.sh"] = files["deploy.sh"].replace(
-            f'hosts="{LOCAL}"', f'hosts="{" ".join(self._dockers)}"'
-        )
-        mounts = [f"{path}:{path}:ro" for path in ("/usr", APPLICATION, self._site.switches)]
+    async def install(self, up_directories):
+        """Writes the files, and deploys v1. `up_directories` belong to the hosts' `kvctl up`, which are ready."""
+        (text,) = [block.text for block in blocks(PAGE.read_text()) if block.label == "compose.yaml"]
+        if LOCAL in self._dockers:
+            text = re.sub("x-hosts: .*", "", text)
+        switches = self._site.switches
+        mounts = [f"{path}:{path}:ro" for path in ("/usr", APPLICATION, switches)]
         web = {
             "command": self._site.application("${VERSION}-${ADDRESS}", APPLICATION_PORT),
             "volumes": mounts,
             "labels": {name: value for name, value in LABELS.items() if name.startswith("traefik.")},
         }
-        worker = {"command": ["sleep", "infinity"], "volumes": mounts, "stop_signal": "SIGKILL"}
-        files["compose.override.yaml"] = json.dumps({"services": {"web": web, "worker": worker}})
+        work = f"test ! -e {switches}/${{VERSION}}-worker.crashes && exec sleep infinity"
+        worker = {"command": ["sh", "-c", work], "volumes": mounts, "stop_signal": "SIGKILL"}
+        services = {"web": web, "worker": worker, "migrate": {"command": ["true"]}}
         self._project.mkdir()
-        for name in ("compose.yaml", "compose.override.yaml", ".env", "deploy.sh"):
-            (self._project / name).write_text(files[name])
+        (self._project / "compose.yaml").write_text(text)
+        (self._project / "compose.override.yaml").write_text(json.dumps({"services": services}))
         plugins = Path(self._environment["DOCKER_CONFIG"], "cli-plugins")
         plugins.mkdir(parents=True)
         (plugins / "docker-compose").symlink_to(require_program("compose"))
-        for docker in self._dockers.values():
+        for docker, directory in zip(self._dockers.values(), up_directories, strict=True):
             for version in VERSIONS:
                 await docker("tag", IMAGE, f"{IMAGE}:{version}")
-        await self._start_kvctl_container(up_directory)
+            await self._start_kvctl_container(docker, directory)
         assert await self.deploy("v1") == 0
 
-    async def _start_kvctl_container(self, up_directory):
-        """Starts the container `kvstore`, in which the script runs kvctl. `kvctl up` itself runs on the host."""
+    async def _start_kvctl_container(self, docker, up_directory):
+        """Starts the container `kvstore`, in which the command runs kvctl. `kvctl up` itself runs on the host."""
         product = self._site.product
-        paths = {"/usr", sys.prefix, sys.base_prefix, product.tree, product.bin.parent, up_directory}
-        options = [f"--volume={path}:{path}:ro" for path in paths]
-        options += ["--network=host", f"--env=PATH={product.bin}:/usr/bin"]
-        options += [f"--env=KVCTL_CONFIG={up_directory}/kvctl.yaml"]
-        await self._first("run", "-d", "--name=kvstore", *options, IMAGE, "sleep", "infinity")
+        paths = {"/usr", sys.prefix, sys.base_prefix, product.tree, product.bin.parent}
+        options = [
+            *(f"--volume={path}:{path}:ro" for path in paths),
+            f"--volume={up_directory}:{up_directory}",
+        ]
+        options += ["--network=host", f"--env=PATH={product.bin}:/usr/bin", "--restart=always"]
+        options += [f"--env=KVCTL_CONFIG={up_directory}/kvctl.yaml", "--stop-signal=SIGKILL"]
+        await docker("run", "-d", "--name=kvstore", *options, IMAGE, "sleep", "infinity")
 
     async def kvctl(self, *words):
         return await self._first("exec", "kvstore", "kvctl", *words)
 
-    async def start_deployment(self, version):
-        script = f"cd {self._project} && exec bash deploy.sh {version}"
-        return await self._site.programs.start("shell", ["sh", "-c", script], self._environment)
+    async def start_deployment(self, version, *flags):
+        command = ["env", f"--chdir={self._project}", self._site.kvctl, "deploy", *flags]
+        return await self._site.programs.start("deploy", command, self._environment | {"VERSION": version})
 
-    async def deploy(self, version):
-        """Runs the script, and returns its exit status."""
-        return await (await self.start_deployment(version)).wait_exit()
+    async def deploy(self, version, *flags):
+        """Runs `kvctl deploy`, and returns its exit status."""
+        return await (await self.start_deployment(version, *flags)).wait_exit()
 
-    async def kill_switch(self):
-        """Waits until the script has started the switch, and kills that command."""
-
-        async def find():
-            processes = await self._first("top", "kvstore", "-o", "pid,args")
-            return [int(line.split()[0]) for line in processes.splitlines() if "services switch" in line]
-
-        (pid,) = await until(find, "the switch")
+    async def kill_lock(self):
+        """Kills the `kvctl lock` of the running deployment."""
+        lines = (await self._first("top", "kvstore", "-o", "pid,args")).splitlines()
+        pid = min(int(line.split()[0]) for line in lines if "kvctl lock" in line)
         os.kill(pid, signal.SIGKILL)
 
-    async def assert_only(self, version):
-        """Checks that only the replicas and the worker of this version are left on each host, and that all serve."""
-        for docker in self._dockers.values():
+    async def assert_only(self, version, *, but=""):
+        """Checks that only the replicas and the worker of this version are left on each host, and that all serve. `but`
+        is the address of a host that is left out."""
+        dockers = [docker for address, docker in self._dockers.items() if address != but]
+        for docker in dockers:
             images = await docker(
                 "ps", "--all", "--filter=label=com.docker.compose.project", "--format={{.Image}}"
             )
             assert images.split() == [f"{IMAGE}:{version}"] * (REPLICAS + 1), images
-        assert (self._project / ".env").read_text().startswith(f"VERSION={version}\n")
-        await self._site.until_served(REPLICAS * len(self._dockers), version)
+        await self._site.until_served(REPLICAS * len(dockers), version)
 
     def versions_served(self):
         """Returns the versions that the built-in proxies have served since the visitors began to count."""
@@ -109,7 +110,7 @@ class Recipe:
 
 
 class TutorialServer(Server):
-    """One host, which the script reaches without SSH."""
+    """One host, which the command reaches without SSH."""
 
     async def start(self):
         await super().start(replicas=REPLICAS)
@@ -117,7 +118,7 @@ class TutorialServer(Server):
     async def _start_containers(self, names):
         await self.up.wait_line("all parts are ready", 60)
         self.recipe = Recipe(self, {LOCAL: self.engine.docker}, self.engine.environment)
-        await self.recipe.install(self.up_directory)
+        await self.recipe.install([self.up_directory])
 
 
 class Host:
@@ -160,10 +161,16 @@ class Host:
         environment = os.environ | {"KVCTL_CONFIG": f"{self.up_directory}/kvctl.yaml"}
         return subprocess.check_output([*self._enter, self._site.kvctl, "host", "token"], env=environment)
 
-    async def reboot(self):
-        """Stops the containers, which exit without finishing their requests, and `kvctl up`. Then starts both again."""
+    async def shut_down(self):
+        """Stops the containers, which exit without finishing their requests, and `kvctl up`."""
         await asyncio.to_thread(self.engine.stop)
         await self._up.stop(40)
+
+    async def reboot(self):
+        await self.shut_down()
+        await self.boot()
+
+    async def boot(self):
         await asyncio.to_thread(self.engine.start)
         await self.start_up()
 
@@ -183,7 +190,7 @@ class TutorialFleet(Site):
         await asyncio.gather(*(host.start_up(f"--join-file={token}") for host in others))
         environment = first.engine.environment | {"PATH": f"{self._fake_ssh()}:{os.environ['PATH']}"}
         self.recipe = Recipe(self, {host.address: host.docker for host in self.hosts}, environment)
-        await self.recipe.install(first.up_directory)
+        await self.recipe.install([host.up_directory for host in self.hosts])
         self.entrances = list(self.hosts)
 
         async def entrance(visitor):

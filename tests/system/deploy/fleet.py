@@ -27,12 +27,11 @@ ExecStart=sh -c 'hostname >/srv/index.html; exec python3 -m http.server 8000 -d 
 INSTALL_COMMANDS = ("curl ", "apt-get ")
 
 
-def block(page, text):
-    """Returns the commands of the only shell block on a page that contains the text."""
+def block(page, text, *, without=None):
+    """Returns the commands of the only shell block on a page that contains the text, and not `without`."""
     (path,) = ROOT.glob(f"docs/*/{page}.md")
-    (commands,) = [
-        each.text for each in blocks(path.read_text()) if each.language == "sh" and text in each.text
-    ]
+    found = [each.text for each in blocks(path.read_text()) if each.language == "sh" and text in each.text]
+    (commands,) = [each for each in found if not (without and without in each)]
     return commands
 
 

@@ -194,7 +194,7 @@ def test_a_year_of_operations(operator):
     (successor.root / "backup.db").write_bytes(backup)
     (successor.root / "cluster.secret").write_text(secret)
     for text in ("--from backup.db", "systemctl enable"):
-        successor.check_output("cd /\n" + block("disaster-recovery", text))
+        successor.check_output("cd /\n" + block("disaster-recovery", text, without="docker"))
     operator.members = [1]
     operator.send_visitors(1)
     operator.remove(*lost)

@@ -1,0 +1,1 @@
+"""`kvctl deploy` with real Docker engines, Compose and SSH."""
