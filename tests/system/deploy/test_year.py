@@ -197,6 +197,7 @@ def test_a_year_of_operations(operator):
         successor.check_output("cd /\n" + block("disaster-recovery", text, without="docker"))
     operator.members = [1]
     operator.send_visitors(1)
+    operator.leak_identities(lost.pop(1))  # The restored host has this one's address, and has replaced it.
     operator.remove(*lost)
     operator.add_members(2, 3)
     operator.check("lose every member and restore")
