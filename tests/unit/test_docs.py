@@ -30,6 +30,7 @@ FLAGS_OF_OTHER_PROGRAMS = {
     "--enable-optimizations": "CPython's",
     "--etcd": "the benchmarks'",
     "--events": "the fleet benchmarks'",
+    "--group-add": "Docker's",
     "--health-retries": "Docker's",
     "--internal": "Docker's",
     "--lazy-apps": "uWSGI's",

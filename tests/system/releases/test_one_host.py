@@ -213,7 +213,7 @@ def test_a_lost_lock_is_taken_again(site, server):
     with site.visited("v1"):
         process = site.start("v2")
         poll(lambda: "worker v2" in server.containers(site.name), process.log_tail, 60)
-        server.kvctl(f"del --prefix deploy/{site.name}/")
+        server.kvctl(f"del --prefix /kvstore/deployments/{site.name}/")
         assert "the lock on local was lost" in site.finish(process, 1)
     site.assert_runs("web v1", "worker v1")
 

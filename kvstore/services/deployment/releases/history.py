@@ -5,7 +5,8 @@ Value:  {"version":1,"releases":["shop--20260130-090000","shop--20260131-120000"
 
 The last of `releases` is live. `pending` is the tag that a run has begun to deploy or to roll back to. It is written
 before any container changes, and stays during a canary and after an interruption. The history is in the store, because
-a host that has missed a rollback still has the file of the rejected release.
+a host that has missed a rollback still has the file of the rejected release. The project's lock has the same
+name, so its keys begin with this key and a slash.
 
 File:   releases/PROJECT/TAG.json, in the directory of each host's `kvctl up`
 Value:  {"version":1,"model":{…},"local":["web"],"image_ids":{"shop:v2":"sha256:…"}}

@@ -111,7 +111,7 @@ class Session:
     async def lock(self) -> None:
         """Takes the project's lock on the first host that can. A dry run only opens the shell."""
         await self.close()
-        name, failures = "" if self.request.is_dry_run else f"deploy/{self.project}", []
+        name, failures = "" if self.request.is_dry_run else history.ROOT + self.project, []
         if not (members := [host for host in self.hosts if host.has_member or not host.id]):
             raise DeployFailed(
                 "only a member host may record a deployment, and none takes part: add one to the top-level x-hosts. "
