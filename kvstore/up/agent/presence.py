@@ -1,7 +1,7 @@
 """Keeps a host's status key in the store for as long as its agent follows the cluster.
 
-The key is announced like an instance, so it gets the cheap renewals, the longer TTL in a large fleet, and the expiry
-hold in an outage. It is never withdrawn, so that a restart does not make the host absent.
+The key is announced like an instance, so it gets the cheap renewals, and the longer TTL in a large fleet.
+It is never withdrawn, so that a restart does not make the host absent.
 """
 
 from __future__ import annotations
