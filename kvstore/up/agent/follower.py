@@ -148,7 +148,11 @@ class ManagedFollower(Follower):
             status = self._status(state, view, supervisor)
             is_healthy = not self._health.has_failures
             self._presence.observe(view.status)
-            await self._presence.report(state.id, status)
+            try:
+                await self._presence.report(state.id, status)
+            except ClientError:
+                if not self._presence.has_twin:  # A twin also interrupts the announcement.
+                    raise
             if self._presence.has_twin:
                 raise Unavailable(
                     "another host runs with a copy of this host's directory; empty the copy, and join it with a token"

@@ -178,6 +178,9 @@ class _Rounds:
                     # A member ends its watches seconds after a loss of quorum, and a round takes 7 s more to fail.
                     await client.members()
                     return True
+                # In a large fleet, a round on every host would slow the cluster further.
+                if self._presence.is_response_late and not self._presence.is_fleet_large:
+                    raise TimeoutError
                 is_current = await self.members.is_current(self._view.members)
                 return not (is_current and self._presence.is_renewing) or self._is_read_due()
         except TimeoutError:

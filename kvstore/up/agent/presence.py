@@ -41,6 +41,7 @@ class Presence(StreamKeeper[_Status]):
         self._progressed = asyncio.Event()
         self._revision = 0  # of the last announcement
         self._is_shared_until = 0.0
+        self.is_response_late = False
 
     @property
     def has_twin(self) -> bool:
@@ -99,8 +100,12 @@ class Presence(StreamKeeper[_Status]):
     async def _fail_over(self, stream: AnnounceStream, late_s: float) -> None:
         """Only checks the connection, because the TTL is long enough to wait for the member's error. If all hosts
         dialed the other members, their handshakes would delay the recovery of a slow cluster."""
-        while True:
-            await asyncio.gather(stream.ping_or_abort(late_s), asyncio.sleep(late_s))
+        self.is_response_late = True
+        try:
+            while True:
+                await asyncio.gather(stream.ping_or_abort(late_s), asyncio.sleep(late_s))
+        finally:
+            self.is_response_late = False
 
     async def _pause(self, error: ClientError) -> None:
         self._error = error
