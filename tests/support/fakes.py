@@ -20,6 +20,7 @@ class FakeCall:
         self.buffered_bytes = 0
         self.is_backlogged = False
         self.sent = []
+        self.pings = []  # the callbacks that wait for a response
         self.ended = None  # the final status and message
 
     def author(self, user=""):
@@ -30,6 +31,9 @@ class FakeCall:
 
     def keep(self, size):
         """Does nothing, because a fake call has no connection."""
+
+    def ping(self, on_response):
+        self.pings.append(on_response)
 
     def when_room(self, go_on):
         go_on()

@@ -34,6 +34,7 @@ class PeerMessage(IntEnum):
     HELD_INSTANCES = 29
     APPLIED = 30  # see lag.py
     LATE_HOSTS = 31  # u32 each: the hosts that the sender, the leader, counts as late during an expiry hold
+    ROLL_CALL = 32  # empty: the sender, the leader, asks which announcers are alive
     PING = 41  # empty -> the receiver's total delay (member_delays.py) as f32
     HASH_KV = 42  # revision u64 -> checksum u32 and compaction revision u64, or empty
     OVERVIEW = 43  # time of the last known sample u32 -> overview.MARK and an OverviewResponse

@@ -34,6 +34,9 @@ class HoldReport:
         outlasts an election."""
         self.late_hosts: list[int] = []
         """The late hosts of the latest hold. A new leader has no leases of those whose instances were replaced."""
+        self.on_roll_call: Callable[[], None] = lambda: None
+        """Is called on every member when the leader must find out which announcers are alive."""
+        self._has_called_roll = False
         self._valid_ticks = 0
         self._held_since = math.inf  # on the leader
 
@@ -44,6 +47,12 @@ class HoldReport:
         is_leading = driver.is_leader and lessor.leading
         count = lessor.hold.held_count if is_leading else 0
         self._log(count)
+        needs_roll_call = is_leading and lessor.hold.needs_roll_call
+        if needs_roll_call and not self._has_called_roll:
+            for peer in membership.peers(driver.node.conf, driver.member_id):
+                self._peers.notify(peer, PeerMessage.ROLL_CALL, b"")
+            self.on_roll_call()
+        self._has_called_roll = needs_roll_call
         if is_leading:
             is_holding = count > 0 or lessor.hold.is_silence_held
             if is_holding or self.was_holding:

@@ -7,6 +7,7 @@ disconnected.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from kvstore.shared.token_bucket import TokenBucket
@@ -33,6 +34,14 @@ class ControlFrames:
             per_s=limits.control_frames_per_s, burst=limits.control_frames_burst, now=now
         )
         self._pinged_at = float("-inf")
+        self._ping_listeners: dict[int, Callable[[], None]] | None = None  # by stream, until the response
+
+    def ping(self, connection: Connection, number: int, on_response: Callable[[], None]) -> None:
+        """Pings the client for a stream. Streams share a ping that has no response yet."""
+        if self._ping_listeners is None:
+            self._ping_listeners = {}
+            connection.sender.emit(frame(h2.PING, 0, 0, bytes(8)))
+        self._ping_listeners[number] = on_response
 
     def count(self, now: float, cost: float = 1) -> None:
         """Counts cheap frames against the limit. Raises ConnectionFault."""
@@ -73,6 +82,9 @@ class ControlFrames:
         if number:
             raise ConnectionFault(h2.PROTOCOL_ERROR, "PING on a stream")
         if flags & h2.ACK:
+            listeners, self._ping_listeners = self._ping_listeners or {}, None
+            for on_response in listeners.values():
+                on_response()
             return
         self.count(connection.now)
         sender, now = connection.sender, connection.now
