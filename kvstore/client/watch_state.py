@@ -19,6 +19,7 @@ from kvstore.client.errors import ClientError, Compacted, NoLeader, StoreReplace
 from kvstore.client.results import Event, Header, RangeResult, WatchBatch, event, header
 from kvstore.client.rpc.permissions import advise
 from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.rpc import RESUME_POINT_ID
 
 NO_LEADER = "etcdserver: no leader"
 _ALL_WATCHES = -1  # the watch ID of a response to a progress request; a periodic notification names its watch
@@ -98,7 +99,7 @@ class WatchState:
         head = header(response.header)
         if response.events or self._incomplete_events:
             return Step(self._events(response, head))
-        return Step(self._progress(head, is_requested=response.watch_id == _ALL_WATCHES))
+        return Step(self._progress(head, response.watch_id))
 
     def _events(self, response: pb.WatchResponse, head: Header) -> Sequence[WatchBatch]:
         """Returns the events of all complete revisions. If more fragments follow, the last revision is held back."""
@@ -119,14 +120,16 @@ class WatchState:
             self.last_change = kv.key, revision, kv.value if events[-1].type == "PUT" else None
         return (WatchBatch(revision, events, header=head),)
 
-    def _progress(self, head: Header, *, is_requested: bool) -> Sequence[WatchBatch]:
+    def _progress(self, head: Header, watch_id: int) -> Sequence[WatchBatch]:
         """Handles a progress notification. A notification that is older than the delivered events comes from a lagging
         member, and is ignored."""
         if head.revision < self.next_revision - 1 or not self.is_created:
             return ()
         self.next_revision, self.seen_revision = head.revision + 1, max(self.seen_revision, head.revision)
+        if watch_id == RESUME_POINT_ID:  # A reader that waits for the next batch expects an event.
+            return ()
         batch = WatchBatch(head.revision, [], is_progress=True, header=head)
-        self.requested_progress = batch if is_requested else None
+        self.requested_progress = batch if watch_id == _ALL_WATCHES else None
         return (batch,)
 
 

@@ -25,7 +25,7 @@ from kvstore.member.state.auth.store import Access, Identity
 from kvstore.member.state.encoding.protobuf import varint
 from kvstore.member.state.watch.watcher import Watcher
 from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchRequest
-from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
+from kvstore.rpc import RESUME_POINT_ID, WANTS_RESUME_POINTS, Methods, Status, StreamCall, StreamMethod
 from kvstore.shared.meters import WatchMeter
 from kvstore.transport.wire.client_memory import SMALL_BYTES
 
@@ -114,20 +114,19 @@ class WatchService:
             # A client whose last revision is compacted could not resume, even if it has missed nothing.
             self._compact_revision = self.context.machine.compact_revision
             self.context.machine.scheduler.for_each(
-                list(self._streams.values()), lambda stream: stream.notify_progress(now, is_due=True)
+                list(self._streams.values()), lambda stream: stream.send_resume_point()
             )
         elif now >= self._next_progress_check:  # not every tick: checking ten thousand streams takes 2 ms
             self._next_progress_check = now + self._progress_interval_s * _PROGRESS_CHECK_FRACTION
             self.context.machine.scheduler.for_each(
-                list(self._streams.values()), lambda stream: stream.notify_progress(now, is_due=False)
+                list(self._streams.values()), lambda stream: stream.notify_progress(now)
             )
 
     def announce_stop(self) -> None:
-        """Sends progress notifications before the member stops, so that a compaction during the restart does not end
+        """Sends resume points before the member stops, so that a compaction during the restart does not end
         the watches of keys that have not changed."""
-        now = self.context.now()
         for stream in list(self._streams.values()):
-            stream.notify_progress(now, is_due=True)
+            stream.send_resume_point()
 
     def progress_after(self, now: float) -> float:
         """Returns when an idle watch's next progress notification is due: after the configured interval, plus a jitter
@@ -391,11 +390,11 @@ class WatchStream:
         self._remove(watch)
         self._send(watch_id, self._context.machine.revision, _CANCELED)
 
-    def _progress(self) -> None:
+    def _progress(self, watch_id: int = NO_ID) -> None:
         """Responds to a progress request, once for the entire stream, if every watch has been sent all events up to the
         current revision (etcd issue 15220). Otherwise no response is sent, and the client retries."""
         if all(w.watcher is not None and self._hub.synced(w.watcher) for w in self.watches.values()):
-            self._send(NO_ID, self._context.machine.revision, b"")
+            self._send(watch_id, self._context.machine.revision, b"")
 
     def compacted(self, watch: Watch, compact_revision: int) -> None:
         """Cancels the watch. The response has neither a revision in its header nor a reason, as in etcd."""
@@ -405,10 +404,13 @@ class WatchStream:
 
     # From the service
 
-    def notify_progress(self, now: float, *, is_due: bool) -> None:
-        """Notifies the watches that have asked for it and are due. With `is_due`, they all are."""
-        for watch in list(self.watches.values()):
-            if watch.progress_at is None or watch.watcher is None or (watch.progress_at > now and not is_due):
+    def send_resume_point(self) -> None:
+        if self.watches and WANTS_RESUME_POINTS in self.call.metadata:
+            self._progress(RESUME_POINT_ID)
+
+    def notify_progress(self, now: float) -> None:
+        for watch in self.watches.values():
+            if watch.progress_at is None or watch.progress_at > now or watch.watcher is None:
                 continue
             if self._hub.synced(watch.watcher):
                 watch.progress_at = self.service.progress_after(now)
