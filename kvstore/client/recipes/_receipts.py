@@ -3,8 +3,8 @@
 The transaction also writes to a key, the receipt, on the condition that the receipt is unchanged.
 
 Invariant: at most one attempt has an effect, however late the others arrive, and a result that the caller receives is
-final. The next transaction reuses the key, so a client has one receipt per concurrent transaction. Receipts expire with
-a lease that is never renewed.
+final. The next transaction reuses the key, so a client has one receipt per concurrent transaction. Receipts have a
+lease that is never renewed, and is revoked when the client is closed.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import contextlib
 import logging
 import os
 import secrets
+import shlex
 import time
 import weakref
 from collections.abc import AsyncIterator, Sequence
@@ -125,11 +126,7 @@ async def apply_once(
                 receipts.is_forbidden = isinstance(refusal, PermissionDenied)
                 if prefix not in state.warned:
                     state.warned.add(prefix)
-                    log.warning(
-                        "cannot write under %r, so a lost response can lose a value: %s",
-                        to_text(prefix),
-                        refusal,
-                    )
+                    _warn(to_text(prefix), refusal)
                 return is_applied
         except _ReceiptGone:
             state.by_prefix = {}
@@ -137,6 +134,23 @@ async def apply_once(
             if not (insist and error.elsewhere):
                 raise
             await asyncio.sleep(RETRY_S)
+
+
+def _warn(prefix: str, refusal: ClientError) -> None:
+    if isinstance(refusal, PermissionDenied):
+        log.warning(
+            "cannot write under %r, so a lost response can lose a value: run "
+            "`kvctl role grant-permission ROLE readwrite --prefix %s`",
+            prefix,
+            shlex.quote(prefix),
+        )
+    else:
+        log.warning(
+            "a write was rejected and repeated without its receipt under %r, so a lost response could have lost a "
+            "value: %s",
+            prefix,
+            refusal.message,
+        )
 
 
 async def _with_receipt(
@@ -180,6 +194,7 @@ async def _grant(client: ValueClient, receipts: _Receipts) -> int:
         while not receipts.lease_id:
             try:
                 receipts.lease_id = (await client.lease_grant(TTL_S)).id
+                client.caller.scratch_lease_ids.append(receipts.lease_id)
             except OutcomeUnknown:  # A duplicate lease has no keys, and expires.
                 await _prepare_retry(client)
     return receipts.lease_id

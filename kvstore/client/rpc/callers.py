@@ -45,11 +45,19 @@ class Callers:
 
     async def close(self) -> None:
         """Closes all callers. Those that belong to loops on other threads are closed asynchronously."""
-        self._closed = True
         running = asyncio._get_running_loop()
         if running is None:  # A forked process is exiting an `async with` block inherited from its parent.
+            self._closed = True
             return
         current = self.current()
+        try:
+            if lease_ids := [one for each in self._by_loop.copy().values() for one in each.scratch_lease_ids]:
+                await current.revoke_scratch_leases(lease_ids)
+        finally:
+            await self._close_all(running, current)
+
+    async def _close_all(self, running: asyncio.AbstractEventLoop, current: Caller) -> None:
+        self._closed = True
         for loop, caller in self._by_loop.copy().items():
             caller.closed = True
             if loop is running:

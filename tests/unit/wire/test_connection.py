@@ -35,6 +35,19 @@ def test_settings_and_pings_are_answered():
     assert peer.take() == []
 
 
+def test_streams_share_a_ping_until_its_response():
+    peer, responses = Peer(), []
+    connection = peer.connection
+    for _ in range(2):
+        for number in (1, 3, 3):
+            connection.control_frames.ping(connection, number, lambda number=number: responses.append(number))
+        (ping,) = peer.take()
+        assert ping.kind == h2.PING and not responses
+        peer.send(h2.PING, h2.ACK, 0, ping.payload)
+        assert responses == [1, 3]
+        responses.clear()
+
+
 def test_continuation_priority_and_padding(peer):
     block = peer.head()
     peer.send(h2.HEADERS, h2.PADDED | h2.PRIORITY_FLAG, 1, b"\x03" + b"\0" * 5 + block[:4] + b"\0" * 3)

@@ -231,6 +231,15 @@ async def test_a_canceled_get_returns_its_value_although_its_connection_stays_si
         assert await client.queue("jobs").get(30) == b"value"
 
 
+async def test_a_closed_client_leaves_no_receipts(client, endpoint):
+    producer = Client(endpoint)
+    for count in (1, 2):
+        async with producer:
+            await producer.queue("jobs").put("value")
+            assert len(await client.values("__jobs/")) == 1
+        assert not await client.values("__jobs/") and await client.queue("jobs").size() == count
+
+
 async def test_removed_receipts_are_replaced(client):
     queue = client.queue("jobs")
     await queue.put("1")
