@@ -19,7 +19,7 @@ _MOUNTS = "/proc/self/mounts"
 _MAIN_COMMAND = "/proc/1/cmdline"
 _SYSTEM_PARTITIONS = {Path("/opt"), Path("/srv"), Path("/var")}
 _CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv")
-_OWN_PROGRAM = re.compile(rb"(^|[/\0 ])(kvstore|kvctl|etcd|up/supervisor\.py)[\0 ]")
+_OWN_PROGRAM = re.compile(rb"(^|\0)([^\0 ]*/)?(kvstore|kvctl|etcd|up/supervisor\.py)\0")  # a whole argument
 REQUIRE_VOLUMES = "_KVSTORE_REQUIRE_VOLUMES"
 """The variable with which kvstore-up.service turns on require_volume(). That unit runs as root, so no permission keeps
 it from writing under the mount point of a missing volume."""

@@ -1,5 +1,7 @@
 """A backup directory is refused on the file system of a container that runs kvstore."""
 
+import shlex
+
 import pytest
 
 from kvstore.member.archive import volumes
@@ -11,7 +13,7 @@ SUPERVISOR = "/opt/kvstore/bin/python -I -S /opt/kvstore/lib/kvstore/up/supervis
 @pytest.fixture
 def container(tmp_path, monkeypatch):
     def enter(command, *, has_marker=True):
-        (tmp_path / "cmdline").write_text(command.replace(" ", "\0") + "\0")
+        (tmp_path / "cmdline").write_text("\0".join(shlex.split(command)) + "\0")
         (tmp_path / "mounts").write_text(
             f"overlay / overlay rw 0 0\n/dev/sda {tmp_path}/volume ext4 rw 0 0\n"
         )
@@ -38,7 +40,13 @@ def test_only_a_volume_is_accepted(container, tmp_path, command):
 
 
 @pytest.mark.parametrize(
-    ("command", "has_marker"), [("/sbin/init", True), ("sleep infinity", True), (SUPERVISOR, False)]
+    ("command", "has_marker"),
+    [
+        ("/sbin/init", True),
+        ("sleep infinity", True),
+        ("sh -c 'kvstore & kvctl get a'", True),
+        (SUPERVISOR, False),
+    ],
 )
 def test_other_systems_accept_any_directory(container, tmp_path, command, has_marker):
     container(command, has_marker=has_marker)
