@@ -86,12 +86,11 @@ async def recover(files: HostFiles, request: Request, scratch: Path, restored: P
         if restored is not None:
             await _require_stopped(member_hosts, files.endpoints())
         name = request.name or old.name
-        if not old.id and (replaced := _predecessor(fleet, request)):
+        if old.id not in fleet.hosts and (replaced := _predecessor(fleet, name, request.address)):
             name, member_hosts = replaced.name, [host for host in member_hosts if host.id != replaced.id]
             await users.revoke(client, [label("host", replaced.id)])
-            await removal.demote(
-                client, fleet, replaced
-            )  # Otherwise the purge could remove the recovered member.
+            # Otherwise the purge could remove the recovered member.
+            await removal.demote(client, fleet, replaced)
             await removal.purge(client, replaced)
         if request.replaces_secrets:
             secret = await new_secrets.replace_all(
@@ -121,13 +120,12 @@ async def recover(files: HostFiles, request: Request, scratch: Path, restored: P
     return Recovered(f"{state.name} at {state.address}", key_count, sorted(former), old_data, to_review)
 
 
-def _predecessor(fleet: Fleet, request: Request) -> Host | None:
-    """Returns the member host that a host with an empty directory replaces: the one that --name names, or else the one
-    with its address. An equal host name proves nothing, because machines from one image often share it."""
+def _predecessor(fleet: Fleet, name: str, address: str) -> Host | None:
+    """Returns the member host that a host without a record replaces: the one with the name that --name or an earlier
+    recovery has given it, or else the one with its address. An equal host name proves nothing, because machines from
+    one image often share it."""
     found = [
-        host
-        for host in _member_hosts(fleet)
-        if (host.name == request.name if request.name else host.address == request.address)
+        host for host in _member_hosts(fleet) if (host.name == name if name else host.address == address)
     ]
     return found[0] if len(found) == 1 else None
 

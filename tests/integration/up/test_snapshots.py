@@ -52,8 +52,9 @@ def test_a_host_saves_its_changes_and_keeps_its_name_after_a_restore(hosts, tmp_
         f"--secret-file={secret}",
         f"--address={host.address}",
     ]
-    status, output, errors = run_kvctl(["host", "recover", *flags])
-    assert status == 0 and b"no longer have a member" not in output, errors
+    for _ in range(2):  # The operator may have chosen the wrong backup at first.
+        status, output, errors = run_kvctl(["host", "recover", *flags])
+        assert status == 0 and b"no longer have a member" not in output, errors
     host.launch("--no-snapshots", **FAST).ready()
     assert [line.split(",")[0] for line in host.run("host", "list").splitlines()] == [host.name]
     assert host.run("get", "greeting", "--print-value-only") == "hello\n"
