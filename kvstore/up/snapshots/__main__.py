@@ -36,7 +36,8 @@ class NotSaved(Exception):
 
 async def save(files: HostFiles, path: str, last_name: str = "", last_version: str = "") -> tuple[str, str]:
     """Returns the current snapshot's name and version. Raises NotSaved, CertsError, ClientError and OSError."""
-    require_volume(path)
+    if path != str(files.path / layout.SNAPSHOTS):  # The host's directory is in use, so its volume is there.
+        require_volume(path)
     create_root(path)
     for leftover in Path(path).glob("hourly-*.db.kvstore-*.part"):
         leftover.unlink()

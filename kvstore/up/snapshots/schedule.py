@@ -40,7 +40,9 @@ class Schedule:
         if not self._path:
             return
         with contextlib.suppress(OSError):  # The first attempt reports the error.
-            if saved := await in_thread(lambda: saved_in(self._path)):
+            # A generation is the time of the last recovery. Earlier snapshots may need a replaced secret.
+            generation, saved = self._files.state().generation, await in_thread(lambda: saved_in(self._path))
+            if saved := [one for one in saved if one.current_s >= generation]:
                 latest = max(saved, key=lambda one: one.current_s)
                 self.details = replace(self.details, name=latest.name, current_s=latest.current_s)
         # A restart does not postpone the next snapshot, and neither does a clock that was set back.
