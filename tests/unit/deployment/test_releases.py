@@ -199,6 +199,12 @@ def test_the_outcomes_of_a_switch(outcome, expected):
     assert is_confirmed(outcome) == expected
 
 
+def test_a_new_project_is_not_reported_as_down():
+    assert state().serving() == "shop has no replicas yet."
+    assert state(releases=(A,)).serving() == "No replica of shop is ready."
+    assert state(A, releases=(A,)).serving() == f"{A} (image-{A}) serves the visitors."
+
+
 def test_a_replica_must_stay_ready():
     replicas, containers = Replicas(), [replica(A)]
     for now, since_ms, is_ready in ((0, 1, False), (2, 2, False), (4, 2, True)):

@@ -131,6 +131,8 @@ class State:
 
     def serving(self) -> str:
         """Returns a sentence that says which version serves the visitors."""
+        if not (self.live or self.replicas or self.own_instances):
+            return f"{self.project} has no replicas yet."
         services = {one.service for one in self.own_instances}
         traffic = self.traffic
         ready = [
