@@ -26,7 +26,8 @@ from tests.system.availability.rows import ROWS
 from tools.launcher.hosts import OWN_NAMESPACES, require_namespaces
 from tools.launcher.programs import NO_SLOW_LEADER_TRANSFER, MissingRequirement, clean_environment
 
-ROW_LIMIT_S = 300
+ROW_LIMIT_S = 600
+"""The seconds after which a row counts as hung. Four deployments on three hosts take minutes on two busy cores."""
 
 
 def parse_arguments():
