@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import signal
 from collections.abc import Mapping, Sequence
 from subprocess import PIPE
 from typing import NamedTuple
@@ -58,7 +59,11 @@ async def run(
 
 async def end(process: asyncio.subprocess.Process) -> None:
     """Kills a process, and closes its pipes, which its own children may keep open."""
-    with contextlib.suppress(ProcessLookupError):
-        process.kill()
-    process._transport.close()  # type: ignore[attr-defined]  # asyncio has no public way.
+    # Process.kill() and the transport's close() would reap a process that has just exited, and asyncio would warn.
+    if process.returncode is None:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(process.pid, signal.SIGKILL)
+    transport = process._transport  # type: ignore[attr-defined]  # asyncio has no public way.
+    for pipe in filter(None, map(transport.get_pipe_transport, range(3))):
+        pipe.close()
     await process.wait()
