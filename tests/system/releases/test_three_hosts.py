@@ -19,7 +19,8 @@ def test_the_tutorial(fleet, network):
     (shop.folder / "compose.yaml").write_text(COMPOSE_FILE)
 
     def run(commands):
-        print(network.operator.run(commands, shop.folder))
+        print(output := network.operator.run(commands, shop.folder))
+        return output
 
     run(first)
     with shop.visited("v1"):
@@ -32,7 +33,7 @@ def test_the_tutorial(fleet, network):
     with shop.visited("v1", "v2"):
         run(canary)
         shop.assert_runs("web v1", "web v1", "web v2", "web v2", "worker v1")
-        run(promote)
+        assert "starting" not in run(promote)
         shop.assert_runs("web v2", "web v2", "worker v2")
         run(roll_back)
     shop.assert_runs("web v1", "web v1", "worker v1")

@@ -139,14 +139,14 @@ class Rollout:
             release = releases[host.name]
             if not (names := release.here(Role.REPLICA)):
                 return
-            others = [
-                one for one in await self._containers(host) if one.service in names and tag not in one.tags
-            ]
+            containers = [one for one in await self._containers(host) if one.service in names]
+            others = [one for one in containers if tag not in one.tags]
             await host.remove(one for one in others if one.is_stopped)  # Compose would start them again.
             counts = Counter(one.service for one in others if not one.is_stopped)
-            self._show(
-                f"{host.name}: starting {', '.join(f'{release.scale(name)} of {name}' for name in names)}"
-            )
+            running = Counter(one.service for one in containers if tag in one.tags and not one.is_stopped)
+            if missing := Counter({name: release.scale(name) for name in names}) - running:
+                parts = (f"{count} of {name}" for name, count in missing.items())
+                self._show(f"{host.name}: starting {', '.join(parts)}")
             scales = [f"--scale={name}={release.scale(name) + counts[name]}" for name in names]
             await host.compose(release, "up", "--detach", "--no-deps", "--no-recreate", *scales, *names)
 
