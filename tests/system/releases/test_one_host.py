@@ -165,7 +165,7 @@ def test_several_services_and_a_dependency(site):
     site.assert_runs("api v1", "db v1", "web v1", "web v1")
     del site.services["api"]
     assert "keeps replicas that may still" in site.deploy("v3", f"--drop-route={site.route}/api")
-    site.assert_runs("api v1", "db v1", "web v3", "web v3")
+    site.assert_runs("api v1", "db v1", "mailer v3", "web v3", "web v3")
 
 
 @deep
