@@ -131,7 +131,7 @@ def test_replacements_for_other_clients_calls_exist():
         for kind in (sync.Client, sync.Leased, sync.Watch, sync.Group, sync.Barrier, sync.Counter, sync.View)
         for name in dir(kind)
     }
-    known_names |= {*dir(client), *dir(client.Compare), "Client"}
+    known_names |= {*dir(sync.Queue), *dir(client), *dir(client.Compare), "Client"}
     rows = re.findall(
         r"^\| .* \| (.*) \|$", (ROOT / "docs/reference/python-migration.md").read_text(), re.MULTILINE
     )

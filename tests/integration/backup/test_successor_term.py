@@ -96,6 +96,14 @@ def test_a_cutover_to_the_same_id_with_a_lower_term_is_rejected(tmp_path):
         running_cluster(flags=QUICK_ELECTIONS, prepare=advertise_default_url) as old,
         running_cluster(flags=QUICK_ELECTIONS, prepare=advertise_default_url) as new,
     ):
+        # A single founder chooses a random ID, so the target starts from a copy of the empty source.
+        members = source, target = old.members[0], new.members[0]
+        for member in members:
+            member.close()
+        shutil.rmtree(target.data_dir)
+        shutil.copytree(source.data_dir, target.data_dir)
+        for member in members:
+            member.serve()
         hold_election(old.members[0])
         command = ["migrate", f"--from={old.endpoints[0]}", f"--endpoints={new.endpoints[0]}"]
         command.append(f"--state={tmp_path}/state.json")
