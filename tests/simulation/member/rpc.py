@@ -1,6 +1,7 @@
 """Simulated unary calls and streams between clients and members. They implement the interfaces of kvstore/rpc.py."""
 
 from collections import deque
+from functools import partial
 from typing import NamedTuple
 
 from kvstore import errors
@@ -67,6 +68,7 @@ class SimulatedStream:
         self.client = simulator.next_order()  # identifies the connection, and is the same in every replay
         self.cancelled = False
         self.handler = None
+        self.on_ping = lambda respond: None  # A client that responds to pings replaces it.
         self.read_interval_s = read_interval_s
         self._simulator = simulator
         self._process = process
@@ -86,6 +88,10 @@ class SimulatedStream:
 
     def author(self, user=""):
         return author(self.usage.address, user, self.common_name, "/simulated/Stream")
+
+    def ping(self, on_response):
+        respond = partial(self._deliver, lambda handler: on_response())
+        self._simulator.schedule(CLIENT_DELAY_S, lambda: self.cancelled or self.on_ping(respond))
 
     def send(self, message):
         if self.cancelled:

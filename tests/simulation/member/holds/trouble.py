@@ -75,6 +75,7 @@ class TryingAnnouncer:
         self._stream = listener.stream = schedule.servers.stream(
             random.choice(running), ANNOUNCE, listener, address=self._address
         )
+        self._stream.on_ping = lambda respond: self.is_dead or self._carry(respond)
         self._continue(self._machine.opened())
 
     def on_response(self, stream, response):
