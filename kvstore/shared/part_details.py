@@ -97,6 +97,7 @@ class ProxyDetails(Details):
     sites: Mapping[str, Sequence[str]] | None = None
     unusable: Mapping[str, str] = field(default_factory=dict)  # why it cannot use an instance, by key
     responses: Mapping[str, RecentResponses] = field(default_factory=dict)  # by service
+    boot: str = ""  # Guard.boot of the proxy's process
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any]) -> Self:
