@@ -138,9 +138,10 @@ class Run:
         else:
             releases = await rollout.load(tag)
             self._has_begun = True
-            if tag != session.state.history.pending:
-                await session.record(replace(session.state.settled, pending=tag))
         await rollout.start_replicas(tag, releases)
+        # Visitors may be waiting for a rollback, so its replicas start first.
+        if not request.is_new_release and tag != session.state.history.pending:
+            await session.record(replace(session.state.settled, pending=tag))
         if request.action is Action.ROLL_BACK:
             await self._roll_back(releases)
             return f"{session.state.describe(tag)} is live"

@@ -16,6 +16,7 @@ from kvstore.shared.instance import ROOT
 
 CONCURRENT_HOSTS = 16
 """How many hosts are worked on concurrently. Each needs a few local processes."""
+_TRAFFIC = f"--prefix {ROOT}"
 
 
 class Session:
@@ -141,13 +142,15 @@ class Session:
             await store.close()
 
     async def read_traffic(self) -> Traffic:
-        return Traffic.from_keys(await self.store.get("--prefix", ROOT))
+        (keys,) = await self.store.get(_TRAFFIC)
+        return Traffic.from_keys(keys)
 
     async def observe(self) -> State:
         containers = [one for found in (await self.each(Host.containers)).values() for one in found]
-        values = (await self.store.get(history.ROOT + self.project)).values()
+        found, traffic = await self.store.get(history.ROOT + self.project, _TRAFFIC)
+        values = found.values()
         stored = next((history.decode_history(self.project, value) for value in values), history.History())
-        self.state = State(self.project, stored, await self.read_traffic(), containers)
+        self.state = State(self.project, stored, Traffic.from_keys(traffic), containers)
         return self.state
 
     async def shift(self, service: str, tag: str, percent: float) -> None:

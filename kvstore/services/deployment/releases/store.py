@@ -11,7 +11,7 @@ import json
 import os
 import shlex
 from base64 import b64decode
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from subprocess import PIPE, STDOUT
 
 from kvstore.services.deployment.releases import programs
@@ -93,25 +93,30 @@ class Store:
             f"the lock on {self.host.name} was lost: {self._last_line or 'the connection has ended'}"
         )
 
-    async def kvctl(self, *words: str, show: Callable[[str], None] = lambda line: None) -> list[str]:
-        """Runs a command, and returns its lines of output and errors, each of which is also passed to `show`."""
+    async def kvctl(
+        self, *words: str, lines: Sequence[str] = (), show: Callable[[str], None] = lambda line: None
+    ) -> list[str]:
+        """Runs a command with `lines` as its input. Returns its lines of output and errors, each of which is also
+        passed to `show`."""
         while self._pending_count:  # A command continues when its caller is canceled.
             await self._response()
         self._pending_count += 1
-        self._send(f"kvctl {shlex.join(words)} </dev/null 2>&1; echo {_END}$?")
-        status, lines = await self._response(show)
+        self._send(f"printf '%s\\n' {shlex.join(lines)} | kvctl {shlex.join(words)} 2>&1; echo {_END}$?")
+        status, output = await self._response(show)
         if status:
-            raise DeployFailed("".join(lines[-1:]).removeprefix("Error: ") or f"kvctl {words[0]} has failed")
-        return lines
+            raise DeployFailed("".join(output[-1:]).removeprefix("Error: ") or f"kvctl {words[0]} has failed")
+        return output
 
-    async def get(self, *words: str) -> dict[bytes, bytes]:
-        """Returns the values that `kvctl get` finds, by key."""
-        response = next(
-            line for line in await self.kvctl("get", "--write-out=json", *words) if line[:1] == "{"
-        )
-        return {
-            b64decode(kv["key"]): b64decode(kv.get("value", "")) for kv in json.loads(response).get("kvs", ())
-        }
+    async def get(self, *selections: str) -> list[dict[bytes, bytes]]:
+        """Returns the values by key for each selection, which is the arguments of a `kvctl get`. One transaction reads
+        them all, because starting kvctl takes most of the time."""
+        reads = [f"get {selection}" for selection in selections]
+        output = await self.kvctl("txn", "--write-out=json", lines=["", *reads, "", ""])
+        response = json.loads(next(line for line in output if line[:1] == "{"))
+        return [
+            {b64decode(kv["key"]): b64decode(kv.get("value", "")) for kv in kvs}
+            for kvs in (each["Response"]["response_range"].get("kvs", ()) for each in response["responses"])
+        ]
 
     async def _response(self, show: Callable[[str], None] = lambda line: None) -> tuple[int, list[str]]:
         async def read() -> tuple[int, list[str]]:
