@@ -46,7 +46,8 @@ def test_a_host_is_off(fleet):
     with fleet.visited("v1", "v2", hosts=others):
         fleet.deploy("v2")
     with last.unplugged():
-        assert "--skip root@10.0.0.3" in fleet.deploy("v3", status=1)
+        output = fleet.deploy("v3", status=1)
+        assert "--skip root@10.0.0.3" in output and "(shop:v2) serves" in output
         fleet.assert_runs("web v2", "worker v2")
         assert "root@10.0.0.3 was left out" in fleet.deploy("", "--rollback")
     fleet.assert_runs("web v1", "worker v1", hosts=others)

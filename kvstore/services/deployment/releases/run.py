@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Sequence
@@ -57,7 +58,7 @@ class Run:
         try:
             await self._interruptibly(self._decide())
         except DeployFailed as error:
-            serving = self._first.serving() if self._first else ""
+            serving = self._first.serving() if self._first else await self._ask_what_serves(error)
             raise _failure(error, f"Nothing was changed. {serving}", session.advice_on_dead_hosts()) from None
         if self._request.is_dry_run:
             steps = plan.describe(self._request, session.state, self._tag, self._releases)
@@ -77,6 +78,19 @@ class Run:
                 "until you deploy again."
             )
         return outcome
+
+    async def _ask_what_serves(self, error: DeployFailed) -> str:
+        """Returns which version serves after a failure that came before the first read, or "" if no host can tell."""
+        session = self._session
+
+        async def ask() -> str:
+            await session.lock(only_reads=True)
+            return (await session.observe()).serving()
+
+        if not isinstance(error, Interrupted) and any(host.announced_name for host in session.hosts):
+            with contextlib.suppress(DeployFailed):
+                return await self._interruptibly(ask())
+        return ""
 
     async def _interruptibly[T](self, work: Coroutine[Any, Any, T], *lock: asyncio.Task[None]) -> T:
         """Awaits `work` until the run is stopped, or the task in `lock` ends."""

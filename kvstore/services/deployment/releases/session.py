@@ -109,10 +109,10 @@ class Session:
             return check
         return f"{check} To continue without it, pass {' '.join(f'--skip {name}' for name in names)}."
 
-    async def lock(self) -> None:
-        """Takes the project's lock on the first host that can. A dry run only opens the shell."""
+    async def lock(self, *, only_reads: bool = False) -> None:
+        """Takes the project's lock on the first host that can. A dry run and `only_reads` only open the shell."""
         await self.close()
-        name, failures = "" if self.request.is_dry_run else history.ROOT + self.project, []
+        name, failures = "" if only_reads or self.request.is_dry_run else history.ROOT + self.project, []
         if not (members := [host for host in self.hosts if host.has_member or not host.id]):
             raise DeployFailed(
                 "only a member host may record a deployment, and none takes part: add one to the top-level x-hosts. "
