@@ -51,6 +51,11 @@ class Booted:
             raise
 
     @property
+    def pid(self):
+        """The ID of the machine's systemd on the test host."""
+        return int(self._init_pid)
+
+    @property
     def enter_network(self):
         """The command prefix that runs a program of the test host in the booted machine's network."""
         return ["nsenter", "-t", self._init_pid, "--net"]

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from tests.system.containers.engine import running_engine
 from tests.system.containers.hosts import MOUNTS
-from tools.launcher.hosts import require_namespaces
+from tools.launcher.hosts import require_namespaces, run_shell
 from tools.launcher.process import Process
 from tools.launcher.programs import BIN, clean_environment, require_program
 from tools.launcher.waiting import wait_for
@@ -47,6 +47,25 @@ def image_archive():
                 entry.size, entry.mode = len(script), 0o755
                 archive.addfile(entry, io.BytesIO(script))
         return file.getvalue()
+
+
+def import_images(engine, folder):
+    """Gives an engine the images `kvstore` and `shop`."""
+    (archive := folder / "image.tar").write_bytes(image_archive())
+    engine.docker("import", f"--change=ENV PATH={BIN}:/usr/bin", str(archive), "kvstore")
+    for version in VERSIONS:
+        changes = [f"--change=ENV BUILD={version}", '--change=CMD ["/web"]']
+        engine.docker("import", *changes, str(archive), f"shop:{version}")
+
+
+def project_containers(engine, project):
+    """Returns the service and the image's version of each container of a project."""
+    ids = engine.docker("ps", "-aq", f"--filter=label=com.docker.compose.project={project}").split()
+    configs = [one["Config"] for one in json.loads(engine.docker("inspect", *ids))] if ids else []
+    builds = [dict(each.split("=", 1) for each in one["Env"] if "=" in each)["BUILD"] for one in configs]
+    return sorted(
+        f"{one['Labels']['com.docker.compose.service']} {build}" for one, build in zip(configs, builds)
+    )
 
 
 def poll(condition, what="", timeout_s=60):
@@ -102,14 +121,13 @@ class Host(Machine):
         (boot_id := folder / f"boot-{number}").write_text(f"{uuid.uuid4()}\n")
         setup = f"mount -t tmpfs tmpfs /var/lib; mount --bind {boot_id} /proc/sys/kernel/random/boot_id"
         super().__init__(stack, folder, f"host{number}", setup)
-        flags = ["--bridge=", "--bip=172.17.0.1/16", "--host=unix:///run/docker.sock"]
-        self.engine = stack.enter_context(running_engine(self.enter, flags))
-        (archive := self.folder / "image.tar").write_bytes(image_archive())
-        self.engine.docker("import", f"--change=ENV PATH={BIN}:/usr/bin", str(archive), "kvstore")
-        for version in VERSIONS:
-            changes = [f"--change=ENV BUILD={version}", '--change=CMD ["/web"]']
-            self.engine.docker("import", *changes, str(archive), f"shop:{version}")
+        self.engine = self._start_engine()
+        import_images(self.engine, self.folder)
         self._prefix = ""
+
+    def _start_engine(self):
+        flags = ["--bridge=", "--bip=172.17.0.1/16", "--host=unix:///run/docker.sock"]
+        return self.stack.enter_context(running_engine(self.enter, flags))
 
     def start_up(self, flags, token="", *, in_docker=True):
         """Starts `kvctl up` in a container, as the README does, or on the host, as the systemd unit does."""
@@ -137,13 +155,7 @@ class Host(Machine):
         return self.run(f"{self._prefix}kvctl {words}")
 
     def containers(self, project):
-        """Returns the service and the image's version of each container of a project."""
-        ids = self.engine.docker("ps", "-aq", f"--filter=label=com.docker.compose.project={project}").split()
-        configs = [one["Config"] for one in json.loads(self.engine.docker("inspect", *ids))] if ids else []
-        builds = [dict(each.split("=", 1) for each in one["Env"] if "=" in each)["BUILD"] for one in configs]
-        return sorted(
-            f"{one['Labels']['com.docker.compose.service']} {build}" for one, build in zip(configs, builds)
-        )
+        return project_containers(self.engine, project)
 
     @contextlib.contextmanager
     def unplugged(self):
@@ -165,30 +177,36 @@ class Network:
         bridge = "ip link add br0 type bridge; ip addr add 10.0.0.100/24 dev br0; ip link set br0 up"
         self.operator = Machine(stack, folder, "operator", bridge)
 
-    def add_host(self):
-        host = Host(self._stack, self.folder, len(self.hosts) + 1)
+    def add_host(self, kind=Host):
+        host = kind(self._stack, self.folder, len(self.hosts) + 1)
         self.operator.run(
             f"ip link add {host.name} type veth peer name eth0 netns {host.pid}; ip link set {host.name} master br0 up"
         )
-        host.run(f"ip addr add {host.address}/24 dev eth0; ip link set eth0 up")
+        script = f"ip addr add {host.address}/24 dev eth0; ip link set eth0 up"
+        run_shell(script, enter=["nsenter", f"--target={host.pid}", "--net"])
         self.hosts.append(host)
         return host
 
-    def start_ssh(self):
-        """Lets the operator log in to every host as root."""
-        folder, sshd = self.folder, os.path.realpath(require_program("sshd"))
+    def create_key(self):
+        """Creates the files `key` and `known_hosts` for the operator's ssh. The key is also each host's key."""
+        folder = self.folder
         subprocess.run(
             [require_program("ssh-keygen"), "-qN", "", "-t", "ed25519", "-f", folder / "key"], check=True
         )
         (folder / "known_hosts").write_text(f"10.0.0.* {(folder / 'key.pub').read_text()}")
-        (folder / "passwd").write_text(
-            f"root:*:0:0::{folder}:/bin/sh\nsshd:*:101:65534::/run/sshd:/bin/false\n"
-        )
         (folder / "bin").mkdir()
         options = f"-F none -i {folder}/key -o UserKnownHostsFile={folder}/known_hosts"
         options += " -o KexAlgorithms=curve25519-sha256"  # The default takes far more CPU time.
         (folder / "bin/ssh").write_text(f'#!/bin/sh\nexec {require_program("ssh")} {options} "$@"\n')
         (folder / "bin/ssh").chmod(0o755)
+
+    def start_ssh(self):
+        """Lets the operator log in to every host as root."""
+        folder, sshd = self.folder, os.path.realpath(require_program("sshd"))
+        self.create_key()
+        (folder / "passwd").write_text(
+            f"root:*:0:0::{folder}:/bin/sh\nsshd:*:101:65534::/run/sshd:/bin/false\n"
+        )
         for host in self.hosts:
             host.run(f"mkdir /run/sshd; mount --bind {folder}/passwd /etc/passwd")
             settings = [f"AuthorizedKeysFile={folder}/key.pub", "StrictModes=no", "PidFile=none"]
