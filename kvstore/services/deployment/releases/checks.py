@@ -70,6 +70,18 @@ def _check_replica(release: Release, name: str) -> None:
             )
 
 
+def check_podman(release: Release, host: str) -> None:
+    """Checks the part of a release for a host whose engine is Podman."""
+    for name in release.here(Role.REPLICA):
+        for port in release.services[name].get("ports", ()):
+            if (published := str(port.get("published", ""))) not in ("", "0"):
+                raise DeployFailed(
+                    f"{name} publishes {published}, but {host} runs Podman, which cannot choose a port from a range "
+                    f'for each replica: in a cluster of one host, publish "127.0.0.1::{port["target"]}", and otherwise '
+                    "use Docker"
+                )
+
+
 def check_site(state: State, declared: Sequence[Instance], dropped_routes: Collection[str]) -> None:
     """Compares the instances that a file declares with those that exist."""
     _check_owner(state, routes_of(declared))

@@ -66,6 +66,9 @@ class Host:
             address = (await self._script(f"getent ahosts {shlex.quote(address)}")).split()[0]
         self.address = f"[{address}]" if ":" in address else address
 
+    async def runs_podman(self) -> bool:
+        return "Podman Engine" in await self._query("version", "--format={{json .Server.Components}}")
+
     def shell(self, script: str) -> list[str]:
         """Returns the command that runs a script where kvctl is: in the container of `kvctl up`, or on the host."""
         if self._container:
