@@ -62,7 +62,7 @@ def test_a_range_of_ports_is_refused(site, host):
     for flags in (["--dry-run"], []):
         output = site.deploy("v1", *flags, status=1)
         assert "local runs Podman, which cannot choose a port from a range" in output
-        assert '"127.0.0.1::8000"' in output and "Nothing was changed." in output
+        assert "remove `ports`" in output and "Nothing was changed." in output
     site.assert_runs()
     assert site.migrations() == []
     assert host.kvctl(f"get /kvstore/deployments/{site.name}") == ""
@@ -70,7 +70,7 @@ def test_a_range_of_ports_is_refused(site, host):
 
 
 def test_deploy_fail_and_roll_back(site):
-    site.services["web"]["ports"] = ["127.0.0.1::8000"]
+    del site.services["web"]["ports"]
     site.deploy("v1")
     with site.visited("v1", "v2"):
         site.deploy("v2")

@@ -77,7 +77,7 @@ def check_podman(release: Release, host: str) -> None:
             if (published := str(port.get("published", ""))) not in ("", "0"):
                 raise DeployFailed(
                     f"{name} publishes {published}, but {host} runs Podman, which cannot choose a port from a range "
-                    f'for each replica: in a cluster of one host, publish "127.0.0.1::{port["target"]}", and otherwise '
+                    "for each replica: with rootful Podman in a cluster of one host, remove `ports`, and otherwise "
                     "use Docker"
                 )
 
