@@ -140,7 +140,10 @@ class Run:
             for name in model.get("services") or ()
             if host.name in self._session.placement.hosts_of(name)
         ]
-        return Release(model, tuple(local))
+        release = Release(model, tuple(local))
+        if await host.runs_podman():
+            checks.check_podman(release, host.name)
+        return release
 
     async def _take_steps(self) -> str:
         session, rollout, request, tag = self._session, self._rollout, self._request, self._tag
