@@ -361,7 +361,7 @@ verify-previous: $(STAMP) ## compare results and CPU time with the last release 
 verify-speed: $(STAMP) ## compare only a member's CPU time with the last release's (2 minutes)
 	$(COMPARE) --parts costs --areas store watch
 
-verify-containers: $(STAMP) $(CONDA) ## test the image, labels, Compose files and `kvctl deploy` with real Docker and Podman engines; needs root (40 minutes); ROUNDS=n
+verify-containers: $(STAMP) $(CONDA) ## test the image, labels, Compose files and `kvctl deploy` with real Docker and Podman engines; needs root (60 minutes); ROUNDS=n
 	CONTAINERS=1 $(PYTEST) tests/system/containers tests/system/releases --timeout 1200
 
 chaos: $(STAMP)  ## inject concurrent faults into real clusters; needs root (25 minutes); HOURS=n, JOBS=n, SEED=n, SERVER=/path/of/etcd, RECORD=1
