@@ -135,8 +135,8 @@ class Announcer(Process):
         return min(machine.granted_ttl_ms for machine in self._answered_at_s) / 1000
 
     def _begin(self):
-        self.link.reserve(self.ttl_s)
         for machine in self._answered_at_s:
+            self.link.reserve(machine.granted_ttl_ms / 1000)
             self._streams[machine] = self.link.open(
                 methods.ANNOUNCE.path, partial(self._on_response, machine)
             )
@@ -156,7 +156,7 @@ class Announcer(Process):
         request = machine.received(AnnounceResponse.FromString(data))
         self._answered_at_s[machine] = time.monotonic()
         self.answered_at_s = min(self._answered_at_s.values())
-        self.link.reserve(self.ttl_s)
+        self.link.reserve(machine.granted_ttl_ms / 1000)
         if self._late_timer is not None and not self._waiting():
             self._late_timer.cancel()
             self._late_timer = None

@@ -99,11 +99,12 @@ class Link:
             self._write(frame(frames.RST_STREAM, 0, stream, struct.pack(">I", _CANCEL)))
 
     def reserve(self, park_s):
-        """Keeps the socket open for `park_s` after the link is lost. As in the product, a failure of TCP keepalive then
-        resets nothing. The next request notices that failure, which saves the product's two checks per second."""
+        """Keeps the socket open for at least `park_s` after the link is lost. As in the product, a failure of TCP
+        keepalive then resets nothing. The next request notices that failure, which saves the product's two checks per
+        second."""
         if not self.park_s:
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _KEEPCNT_MAX)
-        self.park_s = park_s
+        self.park_s = max(self.park_s, park_s)
 
     def ping(self):
         self._write(frame(frames.PING, 0, 0, bytes(8)))
