@@ -148,8 +148,7 @@ class Session:
     async def observe(self) -> State:
         containers = [one for found in (await self.each(Host.containers)).values() for one in found]
         found, traffic = await self.store.get(history.ROOT + self.project, _TRAFFIC)
-        values = found.values()
-        stored = next((history.decode_history(self.project, value) for value in values), history.History())
+        stored = history.decode_history(self.project, *found.values()) if found else history.History()
         self.state = State(self.project, stored, Traffic.from_keys(traffic), containers)
         return self.state
 

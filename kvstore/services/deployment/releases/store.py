@@ -108,8 +108,8 @@ class Store:
         return output
 
     async def get(self, *selections: str) -> list[dict[bytes, bytes]]:
-        """Returns the values by key for each selection, which is the arguments of a `kvctl get`. One transaction reads
-        them all, because starting kvctl takes most of the time."""
+        """Returns the values by key for each selection, such as "--prefix a/". One transaction reads them all, because
+        starting kvctl takes most of the time."""
         reads = [f"get {selection}" for selection in selections]
         output = await self.kvctl("txn", "--write-out=json", lines=["", *reads, "", ""])
         response = json.loads(next(line for line in output if line[:1] == "{"))
