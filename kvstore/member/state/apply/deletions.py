@@ -205,6 +205,8 @@ class Deletions:
         tombstones = preparation.tombstones
         deleted = self._keyspace.delete_many(tombstones) if tombstones.count else None
         if deleted is not None:
+            if not selection.lease and (end := deleted.keys[1]) is not None:
+                self._keyspace.empty_ranges.add(selection.start, end, deleted.revision)
             self._on_deleted(deleted)
             for other in self._preparations.values():
                 if other.shares_keys_with(tombstones):
