@@ -12,11 +12,13 @@ These invariants hold across reconnections:
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from kvstore.client.errors import ClientError, Compacted, NoLeader, StoreReplaced, WatchCanceled, from_reason
-from kvstore.client.results import Event, Header, RangeResult, WatchBatch, event, header
+from kvstore.client.results import Header, RangeResult, WatchBatch, event, header
 from kvstore.client.rpc.permissions import advise
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import RESUME_POINT_ID
@@ -24,10 +26,17 @@ from kvstore.rpc import RESUME_POINT_ID
 NO_LEADER = "etcdserver: no leader"
 _ALL_WATCHES = -1  # the watch ID of a response to a progress request; a periodic notification names its watch
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
+_revision_of = attrgetter("kv.mod_revision")
 
 type LastChange = tuple[bytes, int, bytes | None]
 """The key, revision and value of an event, with None for a deletion. Readers may modify the event itself."""
 
+
+@dataclass(slots=True, kw_only=True)
+class RawBatch(WatchBatch):
+    """A batch whose events are only in `response`, because converting them would take longer than printing them."""
+
+    response: pb.WatchResponse
 
 @dataclass(slots=True)
 class Step:
@@ -44,6 +53,8 @@ class WatchState:
     starts now."""
 
     request: pb.WatchCreateRequest
+    is_raw: bool = False
+    """Whether events are delivered as RawBatch."""
     next_revision: int = field(init=False)
     created_revision: int = field(init=False, default=0)
     """The store's revision when the watch started; 0 until the first confirmation."""
@@ -59,7 +70,7 @@ class WatchState:
     """The last delivered event, unless the watch has filters, which may hide a later change in the same revision."""
     _requested_revision: int = field(init=False, default=0)
     """The start revision that the current stream has asked for."""
-    _incomplete_events: list[Event] = field(init=False, default_factory=list)
+    _incomplete: pb.WatchResponse | None = field(init=False, default=None)
     """Events of one revision whose other fragments are still to come."""
 
     def __post_init__(self) -> None:
@@ -68,7 +79,7 @@ class WatchState:
     def create_request(self) -> pb.WatchRequest:
         """Returns the request that starts or resumes the watch on a new stream. Fragments of an incomplete revision are
         dropped, because the server sends them again."""
-        self._incomplete_events.clear()
+        self._incomplete = None
         self.is_created = False
         request = pb.WatchCreateRequest()
         request.CopyFrom(self.request)
@@ -97,28 +108,38 @@ class WatchState:
                 self.header = header(response.header)
             return Step()
         head = header(response.header)
-        if response.events or self._incomplete_events:
+        if response.events or self._incomplete is not None:
             return Step(self._events(response, head))
         return Step(self._progress(head, response.watch_id))
 
     def _events(self, response: pb.WatchResponse, head: Header) -> Sequence[WatchBatch]:
         """Returns the events of all complete revisions. If more fragments follow, the last revision is held back."""
-        events = self._incomplete_events
-        events += [event(e) for e in response.events if e.kv.mod_revision >= self.next_revision]
-        self._incomplete_events = []
-        if response.fragment and events:
-            last = events[-1].kv.mod_revision
-            split = next(i for i, e in enumerate(events) if e.kv.mod_revision == last)
-            events, self._incomplete_events = events[:split], events[split:]
+        is_fragment = response.fragment
+        if self._incomplete is not None:
+            self._incomplete.MergeFrom(response)
+            response, self._incomplete = self._incomplete, None
+        events = response.events
+        if events and events[0].kv.mod_revision < self.next_revision:
+            del events[: bisect_left(events, self.next_revision, key=_revision_of)]
+        if is_fragment and events:
+            split = bisect_left(events, events[-1].kv.mod_revision, key=_revision_of)
+            if not split:
+                self._incomplete = response
+                return ()
+            self._incomplete = pb.WatchResponse(events=events[split:])
+            del events[split:]
         if not events:
             return ()
         # While a watch is catching up, the header's revision is ahead of the events, so resume after the last event.
         revision = events[-1].kv.mod_revision
         self.next_revision, self.seen_revision = revision + 1, max(self.seen_revision, revision)
         if not self.request.filters:
-            kv = events[-1].kv
-            self.last_change = kv.key, revision, kv.value if events[-1].type == "PUT" else None
-        return (WatchBatch(revision, events, header=head),)
+            last = events[-1]
+            self.last_change = last.kv.key, revision, None if last.type == last.DELETE else last.kv.value
+        if self.is_raw:
+            response.watch_id, response.fragment = 0, False
+            return (RawBatch(revision, [], header=head, response=response),)
+        return (WatchBatch(revision, [event(message) for message in events], header=head),)
 
     def _progress(self, head: Header, watch_id: int) -> Sequence[WatchBatch]:
         """Handles a progress notification. A notification that is older than the delivered events comes from a lagging

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, cast
+from dataclasses import dataclass
+from typing import Any, cast
 
 from kvstore.pb import etcdserverpb_pb2 as pb
-from kvstore.pb import mvccpb_pb2 as mvccpb
-
-if TYPE_CHECKING:
-    from kvstore.client.results import KeyValue, WatchBatch
 
 
 @dataclass(frozen=True)
@@ -49,22 +45,13 @@ class Printer:
         """Formats the first argument with message(), for responses that need no special handling."""
         return self.message(response[0])
 
-    get = put = delete = txn = alarms = member_list = role = quotas = names = _entire_response
+    watch = get = put = delete = txn = alarms = member_list = role = quotas = names = _entire_response
     lease_grant = lease_revoke = lease_keep_alive = lease_list = lease_time_to_live = _entire_response
     endpoint_status = endpoint_health = endpoint_hashkv = _entire_response
     watch_end = _entire_response
     """Formats the final response of a canceled watch. It has no header if the watch never started."""
     reply = _entire_response
     """Formats a response without data. The second argument is the line that the format `simple` prints."""
-
-    def watch(self, batch: WatchBatch) -> bytes:
-        """Formats a watch's events. By default, it reconstructs the message that the batch was made from."""
-        response = pb.WatchResponse(header=asdict(batch.header))
-        for event in batch.events:
-            response.events.add(
-                type=event.type, kv=_pair(event.kv), prev_kv=event.prev_kv and _pair(event.prev_kv)
-            )
-        return self.message(response)
 
     def member_change(self, response: Any, text: str) -> bytes:
         return self.reply(response, text)
@@ -81,14 +68,3 @@ def printer(name: str, *, hex_strings: bool) -> Printer:
     """Returns the printer for `name`, one of options.FORMATS. Only its module is imported, to keep startup fast."""
     instance = importlib.import_module(f"kvstore.cli.output.as_{name}").Printer(hex_strings=hex_strings)
     return cast(Printer, instance)
-
-
-def _pair(kv: KeyValue) -> mvccpb.KeyValue:
-    return mvccpb.KeyValue(
-        key=kv.key,
-        create_revision=kv.create_revision,
-        mod_revision=kv.mod_revision,
-        version=kv.version,
-        value=kv.value,
-        lease=kv.lease,
-    )

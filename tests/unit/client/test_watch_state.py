@@ -19,15 +19,17 @@ def responses(history, start_revision, rng):
         yield pb.WatchResponse(header=header, events=events, fragment=bool(unsent))
 
 
+@pytest.mark.parametrize("is_raw", [False, True])
 @pytest.mark.parametrize("seed", range(10))
-def test_reconnections_between_fragments_lose_and_repeat_no_event(seed):
+def test_reconnections_between_fragments_lose_and_repeat_no_event(seed, is_raw):
     rng = random.Random(seed)
     history = [(at, b"%d" % key) for at in range(2, 30) for key in range(rng.randint(1, 5))]
-    state, delivered = WatchState(pb.WatchCreateRequest(start_revision=2)), []
+    state, delivered = WatchState(pb.WatchCreateRequest(start_revision=2), is_raw), []
     for break_probability in (*[0.3] * 10, 0):
         for response in responses(history, state.create_request().create_request.start_revision, rng):
             for batch in state.feed(response).batches:
-                delivered += [(event.kv.mod_revision, event.kv.key) for event in batch.events]
+                events = batch.response.events if is_raw else batch.events
+                delivered += [(event.kv.mod_revision, event.kv.key) for event in events]
                 assert delivered == [(at, key) for at, key in history if at <= batch.revision]
             if rng.random() < break_probability:
                 break
