@@ -5,11 +5,9 @@ is tried last until its backoff has expired; the backoff doubles with each failu
 have failed, the one whose backoff expires first is tried first.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from kvstore.shared.backoff import delay_s
 from kvstore.shared.srv_records import DomainEndpoint
@@ -17,13 +15,14 @@ from kvstore.shared.srv_records import DomainEndpoint
 DEFAULT_PORT = 2379
 BACKOFF_FIRST_S = 1.0
 BACKOFF_LONGEST_S = 30.0
+ATTEMPT_SHORTEST_S = 0.5  # the minimum timeout of one attempt, if the RPC has that much time left
+NEXT_ENDPOINT_S = 0.25  # the delay before a connection attempt to the next endpoint starts
 _SCHEME = r"(?:\s*\w+://|(?!\s*\w+://))"  # optional, but never skipped
-_LOGIN = re.compile(rf"^({_SCHEME})[^/:]*:[^/]*@(?!.*@)")
-_PATH_BEFORE_AT = re.compile(rf"^({_SCHEME}[^/]*/).*@")  # may be the rest of a password with a slash
+_LOGIN = rf"^({_SCHEME})[^/:]*:[^/]*@(?!.*@)"
+_PATH_BEFORE_AT = rf"^({_SCHEME}[^/]*/).*@"  # may be the rest of a password with a slash
 
 
-@dataclass(frozen=True)
-class Endpoint:
+class Endpoint(NamedTuple):
     """A parsed endpoint.
 
     `name` is the user's text without a password, for messages and lookups, and `target` is host:port. `secure` says
@@ -35,8 +34,24 @@ class Endpoint:
     secure: bool | None = None
     domain: str = ""
 
+    @property
+    def host(self) -> str:
+        """The host name or IP address, without brackets."""
+        if self.target.startswith("unix:"):
+            return "localhost"
+        return self.target.rpartition(":")[0].removeprefix("[").removesuffix("]")
 
-@dataclass(slots=True)
+    @property
+    def port(self) -> int:
+        """The port of a TCP endpoint."""
+        return int(self.target.rpartition(":")[2])
+
+    @property
+    def server_name(self) -> str:
+        """The name for which the server's certificate must be valid."""
+        return (self.domain or self.host).removesuffix(".")
+
+
 class _BackoffState:
     failure_count: int = 0
     backoff_until: float = 0.0
@@ -93,6 +108,12 @@ class EndpointChoice:
         return end if end > now else 0.0
 
 
+def attempt_timeout_s(left_s: float, *, write: bool, is_last: bool) -> float:
+    """Returns how much of an RPC's remaining time an attempt gets. A read keeps half of the time for the other
+    endpoints. A write gets all of the time, because it cannot be retried after a timeout."""
+    return left_s if write or is_last else min(left_s, max(left_s / 2, ATTEMPT_SHORTEST_S))
+
+
 def parse_endpoints(text: str | Sequence[str]) -> list[Endpoint]:
     """Parses one or more endpoints, given as a list or separated by commas, and removes duplicates. Each has the form
     host:port, http://host:port or https://host:port. The default port is 2379. Raises ValueError."""
@@ -117,8 +138,8 @@ def without_passwords(text: str) -> str:
     """Returns comma-separated endpoints without the USER:PASSWORD@ of their URLs, which the client does not use."""
     return ",".join(
         word
-        if word.strip().lower().startswith(("unix://", "unixs://"))
-        else _PATH_BEFORE_AT.sub(r"\1***@", _LOGIN.sub(r"\1", word))
+        if "@" not in word or word.strip().lower().startswith(("unix://", "unixs://"))
+        else re.sub(_PATH_BEFORE_AT, r"\1***@", re.sub(_LOGIN, r"\1", word))
         for word in text.split(",")
     )
 

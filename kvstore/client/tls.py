@@ -1,7 +1,5 @@
 """The TLS settings of a client, and explanations of handshake failures."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging
@@ -12,15 +10,13 @@ import sys
 import time
 import weakref
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+lazy import asyncio
 
 from kvstore.shared.certs_layout import is_join_name
 from kvstore.shared.system.memory_files import memory_file
-
-if TYPE_CHECKING:
-    import asyncio
-
-log = logging.getLogger(__name__)
+lazy from kvstore.transport.tls.der import first_to_expire
+lazy from kvstore.transport.tls.reloaded import ReloadableValue
+lazy from kvstore.transport.tls.verification import new_context
 
 CLIENT_FILES = ("ca.crt", "client.crt", "client.key")
 """The files of a client's certificate directory, in the order of the fields of Tls."""
@@ -51,9 +47,6 @@ class Tls:
     def context(self) -> ssl.SSLContext:
         """Reads the files and returns an SSL context. Raises `ValueError` with the name of an unusable file and the
         reason."""
-        # Imported here, which saves a client without TLS a few milliseconds.
-        from kvstore.transport.tls.verification import new_context
-
         context = new_context(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_alpn_protocols(["h2"])
@@ -130,8 +123,6 @@ class TlsContext:
 
     def use(self, tls: Tls) -> None:
         """Switches to the given files. Raises ValueError, and keeps the previous files, if they are unusable."""
-        from kvstore.transport.tls.reloaded import ReloadableValue
-
         paths = [path for path in (tls.ca_file, tls.cert_file, tls.key_file) if path]
         self._files = ReloadableValue(paths, tls.context, ValueError, self._log_reload)
         self._cert_file = tls.cert_file
@@ -141,18 +132,17 @@ class TlsContext:
         """Returns whether a new connection would still use `context`."""
         return context is self._files.current()
 
-    def current(self) -> ssl.SSLContext:
-        self._check_expiry()
+    def loaded(self) -> ssl.SSLContext:
+        """Returns the context for a new connection. Unlike current(), it does not check the certificate's expiry."""
         return self._files.current()
 
+    def current(self) -> ssl.SSLContext:
+        self._check_expiry()
+        return self.loaded()
+
     def _check_expiry(self) -> None:
-        """Warns if the certificate expires soon, and schedules the next check. The timer does not keep this object
-        alive."""
-        import asyncio
-
-        from kvstore.transport.tls.der import first_to_expire
-
-        if not os.path.isfile(self._cert_file):  # unset, or a pipe
+        """Calls warn_of_expiry(), and schedules the next check. The timer does not keep this object alive."""
+        if not os.path.isfile(self._cert_file):
             return
         if self._timer is not None:
             self._timer.cancel()
@@ -160,6 +150,12 @@ class TlsContext:
         with contextlib.suppress(RuntimeError):  # no event loop is running
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(EXPIRY_CHECK_S, lambda: (alive := check()) and alive())
+        self.warn_of_expiry()
+
+    def warn_of_expiry(self) -> None:
+        """Logs a warning if the certificate expires soon, at most once a day."""
+        if not os.path.isfile(self._cert_file):  # unset, or a pipe
+            return
         try:
             with open(self._cert_file, "rb") as file:
                 not_after_s, name = first_to_expire(file.read())
@@ -176,7 +172,7 @@ class TlsContext:
                     with open(self.settings.ca_file, "rb") as file:
                         if first_to_expire(file.read())[0] == not_after_s:
                             remedy = "a renewal does not help, because its CA ends at the same time"
-            log.warning(
+            _log().warning(
                 'the client certificate of "%s" in %s %s %s: %s',
                 name,
                 self._cert_file,
@@ -187,9 +183,14 @@ class TlsContext:
 
     def _log_reload(self, changed: list[str], problem: str) -> None:
         if problem:
-            log.warning("cannot reload the TLS certificates; keeping the previous ones: %s", problem)
+            _log().warning("cannot reload the TLS certificates; keeping the previous ones: %s", problem)
         else:
-            log.info("reloaded TLS certificates: %s", ", ".join(changed))
+            _log().info("reloaded TLS certificates: %s", ", ".join(changed))
+
+
+def _log() -> logging.Logger:
+    """Returns the logger. Creating it at import would make a short command import logging."""
+    return logging.getLogger(__name__)
 
 
 @functools.cache

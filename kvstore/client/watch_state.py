@@ -38,6 +38,7 @@ class RawBatch(WatchBatch):
 
     response: pb.WatchResponse
 
+
 @dataclass(slots=True)
 class Step:
     """The result of one response. A `failure` ends the watch, unless `failure.elsewhere` is true, in which case the

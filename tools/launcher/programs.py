@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 KVSTORE = (sys.executable, "-m", "kvstore")
-KVCTL = (sys.executable, "-m", "kvstore.cli.main")
+KVCTL = (sys.executable, "-m", "kvstore.cli")
 BIN = Path(sys.executable).parent
 """The directory of the programs in the virtual environment."""
 VENV_PROGRAMS = {

@@ -3,27 +3,21 @@
 from __future__ import annotations
 
 import sys
-import time
-from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
 import click
 
 from kvstore import client as aio
-from kvstore.cli.commands.member import members_of
+from kvstore.cli.actions import endpoint as actions
 from kvstore.cli.failures import ERROR, CommandFailed, bad_arguments
 from kvstore.cli.options import INT64, Command, CommandGroup, Settings, flag, switch, takes
-from kvstore.cli.run import WRONG_LOGIN, At, ask, read_without_client, with_client, write
-from kvstore.client.endpoints import Endpoint, parse_endpoints
+from kvstore.cli.run import WRONG_LOGIN, At, ask, with_client, write
+from kvstore.client.endpoints import Endpoint
 lazy from kvstore.cli import output
 lazy from kvstore.client.rpc import methods
 lazy from kvstore.pb import etcdserverpb_pb2 as pb
 
-SLOW_AFTER_S = 0.5
-"""Seconds after which the responses so far are printed, without waiting for the remaining servers."""
-LEADER_WITHIN_S = 1.0
-"""Seconds to wait for a linearizable member list before falling back to one member's own list."""
 CLUSTER = "kvctl.cluster"  # in click's context: whether --cluster was given before the subcommand
 
 cluster_option = switch("--cluster", "Use all members of the cluster instead of --endpoints.")
@@ -47,7 +41,13 @@ def status(settings: Settings, cluster: bool) -> None:
     async def get(at: At, target: Endpoint) -> output.EndpointStatus:
         return output.EndpointStatus(target.name, await at(target, methods.STATUS, pb.StatusRequest()))
 
-    _ask_each(settings, cluster, get, printer.endpoint_status, "Failed to get the status of endpoint")
+    actions.ask_each(
+        settings,
+        _whole_cluster(cluster),
+        get,
+        printer.endpoint_status,
+        "Failed to get the status of endpoint",
+    )
 
 
 @endpoint.command("hashkv", example="endpoint hashkv --cluster")
@@ -63,7 +63,9 @@ def hashkv(settings: Settings, cluster: bool, rev: int) -> None:
             target.name, await at(target, methods.HASH_KV, pb.HashKVRequest(revision=rev))
         )
 
-    _ask_each(settings, cluster, get, printer.endpoint_hashkv, "Failed to get the hash of endpoint")
+    actions.ask_each(
+        settings, _whole_cluster(cluster), get, printer.endpoint_hashkv, "Failed to get the hash of endpoint"
+    )
 
 
 @endpoint.command("health", example="endpoint health --cluster")
@@ -71,23 +73,7 @@ def hashkv(settings: Settings, cluster: bool, rev: int) -> None:
 @cluster_option
 def health(settings: Settings, cluster: bool) -> None:
     """Check that each server responds to a linearizable read. The exit status is 1 if any server does not."""
-    printer = settings.printer(table=True, protobuf=False)
-
-    async def get(at: At, target: Endpoint) -> output.EndpointHealth:
-        started = time.monotonic()
-        try:
-            problem = await _alarm_text(at, target)
-        except aio.ClientError as error:
-            problem = _error_text(error, settings)
-        return output.EndpointHealth(target.name, not problem, time.monotonic() - started, problem)
-
-    results = _ask_each(settings, cluster, get, printer.endpoint_health, "")
-    unhealthy = [result for result in results if not result.healthy]
-    if settings.write_out == "simple":
-        for result in unhealthy:
-            click.echo(f"{result.endpoint} is unhealthy: failed to commit proposal: {result.error}", err=True)
-    if unhealthy:
-        raise CommandFailed("unhealthy cluster")
+    actions.health(settings, cluster=_whole_cluster(cluster))
 
 
 @click.group("alarm", cls=CommandGroup)
@@ -143,7 +129,7 @@ def defrag(settings: Settings, cluster: bool, data_dir: str) -> None:
 
     async def one_by_one(client: aio.Client) -> bool:
         all_succeeded, request = True, pb.DefragmentRequest()
-        for target in await _targets(client, cluster):
+        for target in await actions.targets_of(client, cluster):
             if sys.stderr.isatty():
                 click.echo(f"defragmenting {target.name} ...", err=True)
             try:
@@ -153,7 +139,7 @@ def defrag(settings: Settings, cluster: bool, data_dir: str) -> None:
                 if error.message == WRONG_LOGIN:
                     raise
                 all_succeeded = False
-                reason = _error_text(error, replace(settings, command_timeout_s=timeout_s))
+                reason = actions.error_text(error, replace(settings, command_timeout_s=timeout_s))
                 click.echo(f"Failed to defragment etcd member[{target.name}] ({reason})", err=True)
             else:
                 click.echo(f"Finished defragmenting etcd member[{target.name}]")
@@ -209,83 +195,6 @@ def _version(arguments: tuple[str, ...]) -> str:
     return arguments[0]
 
 
-async def _alarm_text(at: At, target: Endpoint) -> str:
-    """Returns the server's alarms, or "" if it has none. Raises ClientError if the server does not respond to a
-    linearizable read. "Permission denied" counts as a response."""
-    try:
-        await at(target, methods.RANGE, pb.RangeRequest(key=b"health"))
-        response = await at(target, methods.ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET))
-    except aio.PermissionDenied:
-        return ""
-    names = "".join(f"{pb.AlarmType.Name(active.alarm)} " for active in response.alarms)
-    return f"Active Alarm(s): {names}" if names else ""
-
-
-def _ask_each[Result](
-    settings: Settings,
-    cluster: bool,
-    query: Callable[[At, Endpoint], Awaitable[Result]],
-    render: Callable[[list[Result]], bytes],
-    error_prefix: str,
-) -> list[Result]:
-    """Queries all servers concurrently, and prints their responses in the order of the servers. In the simple format,
-    the lines of slow servers are printed last. Errors go to stderr, and cause CommandFailed at the end."""
-    cluster = cluster or click.get_current_context().meta[CLUSTER]
-    if not cluster and (result := read_without_client(settings, query)) is not None:
-        write(render([result]))
-        return [result]
-
-    async def query_one(client: aio.Client, target: Endpoint) -> Result | None:
-        try:
-            return await query(client.caller.at, target)
-        except aio.ClientError as error:
-            if error.message == WRONG_LOGIN:
-                raise
-            click.echo(f"{error_prefix} {target.name} ({_error_text(error, settings)})", err=True)
-            return None
-
-    async def query_all(client: aio.Client) -> tuple[list[Result], bool]:
-        import asyncio
-
-        targets = await _targets(client, cluster)
-        tasks = [asyncio.ensure_future(query_one(client, target)) for target in targets]
-        await asyncio.wait(tasks, timeout=SLOW_AFTER_S)
-        slow_tasks = [task for task in tasks if not task.done()]
-        if slow_tasks and sys.stderr.isatty():
-            names = [target.name for target, task in zip(targets, tasks, strict=True) if task in slow_tasks]
-            click.echo(f"waiting for {', '.join(names)} ...", err=True)
-        finished_tasks = [task for task in tasks if task not in slow_tasks]
-        results: list[Result] = []
-        for task_group in (finished_tasks, slow_tasks) if settings.write_out == "simple" else (tasks,):
-            responses = await asyncio.gather(*task_group)
-            successful = [result for result in responses if result is not None]
-            write(render(successful))
-            results += successful
-        return results, len(results) == len(tasks)
-
-    results, is_complete = with_client(settings, query_all, anyway=True)
-    if not is_complete:
-        raise CommandFailed(None, ERROR)
-    return results
-
-
-async def _targets(client: aio.Client, cluster: bool) -> Sequence[Endpoint]:
-    """Returns the servers in --endpoints, or all members if `cluster` is true."""
-    if not cluster:
-        return client.caller.choice.endpoints
-    try:
-        limit_s = min(LEADER_WITHIN_S, client.caller.settings.timeout_s)
-        member_list = await members_of(client, timeout_s=limit_s)
-    except aio.NoLeader, aio.RequestTimeout:
-        # These commands are used to diagnose a missing leader, so any member's list is good enough.
-        member_list = await members_of(client, linearizable=False)
-    return parse_endpoints([url for member in member_list.members for url in member.clientURLs])
-
-
-def _error_text(error: aio.ClientError, settings: Settings) -> str:
-    """Returns the error message without the name of the server, which the caller prints."""
-    if isinstance(error, aio.Unreachable) and error.by_tls:
-        return "; ".join(error.reasons.values())
-    if isinstance(error, aio.RequestTimeout):
-        return f"no response within {settings.command_timeout_s:g} s"
-    return str(error) if error.advice else error.message
+def _whole_cluster(cluster: bool) -> bool:
+    """Returns whether --cluster was given to a subcommand of `endpoint`, or before it."""
+    return cluster or bool(click.get_current_context().meta[CLUSTER])

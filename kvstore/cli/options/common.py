@@ -1,22 +1,16 @@
-"""The flags that all commands have in common, and their environment variables."""
+"""The flags that all commands have in common."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import replace
 from typing import Any
 
 import click
 
-from kvstore.cli.failures import CommandFailed
+from kvstore.cli.command_line import NAMES
 from kvstore.cli.options.decorators import described, one_of
-from kvstore.cli.options.settings import FORMATS, Settings, split_endpoints
+from kvstore.cli.options.environment import with_flags
+from kvstore.cli.options.settings import FORMATS, Settings
 from kvstore.cli.options.value_types import DURATION
-from kvstore.cli.text import parse_bool, parse_duration_s, parse_int
-from kvstore.client.rpc.sources import ENDPOINTS_FILE_VARIABLE, EndpointsFile, followed
-
-SIZES = ("max_request_bytes", "max_recv_bytes")
-DURATIONS = ("command_timeout", "dial_timeout", "keepalive_time", "keepalive_timeout")
 
 
 def common_flags() -> list[click.Option]:
@@ -101,48 +95,7 @@ def common_flags() -> list[click.Option]:
     ]
 
 
-NAMES = tuple(option.name or "" for option in common_flags())  # the parameter names of the common flags
-SWITCHES = {option.name for option in common_flags() if option.is_flag}
-
-
 def merge_settings(ctx: click.Context) -> None:
     """Moves the common flags from the command's parameters to its settings."""
     given = {name: ctx.params.pop(name, None) for name in NAMES}
-    settings = ctx.obj if isinstance(ctx.obj, Settings) else Settings()
-    changes: dict[str, Any] = {name: value for name, value in given.items() if value not in (None, ())}
-    sources = {**settings.sources, **{name: "--" + name.replace("_", "-") for name in changes}}
-    if "endpoints" in changes:
-        changes["endpoints"] = split_endpoints(",".join(changes["endpoints"]))
-    for name in DURATIONS:
-        if name in changes:
-            changes[name + "_s"] = changes.pop(name)
-    ctx.obj = replace(settings, sources=sources, **changes)
-
-
-def from_environment(environment: Mapping[str, str]) -> Settings:
-    """Returns the settings from environment variables alone. Raises CommandFailed for an invalid value."""
-    parsers: dict[str, Callable[[str], Any]] = {
-        "endpoints": split_endpoints,
-        **dict.fromkeys(DURATIONS, parse_duration_s),
-        **dict.fromkeys(SIZES, lambda text: max(parse_int(text), 0)),
-        **{name or "": parse_bool for name in SWITCHES},
-    }
-    changes: dict[str, Any] = {"sources": {}}
-    for name in NAMES:
-        variables = (f"KVCTL_{name.upper()}", f"ETCDCTL_{name.upper()}")
-        if variable := next(filter(environment.get, variables), None):
-            changes["sources"][name] = variable
-            try:
-                changes[name + "_s" * (name in DURATIONS)] = parsers.get(name, str)(environment[variable])
-            except ValueError as error:
-                raise CommandFailed(f"{variable}: {error}") from None
-    if path := environment.get(ENDPOINTS_FILE_VARIABLE):
-        file = EndpointsFile(path)
-        try:
-            changes["endpoints"] = split_endpoints(file.read()["endpoints"])
-        except (OSError, ValueError) as error:
-            if "endpoints" not in changes:
-                raise CommandFailed(f"cannot read the endpoints in {path}: {error}") from None
-        changes["endpoints"] = followed(changes["endpoints"], file)
-        changes["sources"].setdefault("endpoints", ENDPOINTS_FILE_VARIABLE)
-    return Settings(**changes)
+    ctx.obj = with_flags(ctx.obj if isinstance(ctx.obj, Settings) else Settings(), given)

@@ -5,8 +5,6 @@ connection settings in the configuration file).
 Importing the client takes most of kvctl's startup time, so this module imports the client only when a command needs it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import getpass
 import os
@@ -20,10 +18,11 @@ import click
 from kvstore import client as aio
 from kvstore.cli.failures import BAD_ARGUMENTS, BAD_FEATURE, CommandFailed, bad_arguments
 from kvstore.client import contexts
-from kvstore.client.endpoints import Endpoint, parse_endpoints, without_passwords
+from kvstore.client.endpoints import parse_endpoints, without_passwords
 from kvstore.client.rpc.sources import context_source, followed
 from kvstore.shared.context_file import FIELDS, location
 lazy from kvstore.cli import output
+lazy from kvstore.client.tls import from_directory
 
 MIN_KEEPALIVE_S = 10.0  # as in Go clients; servers close connections that ping much more often
 MAX_MESSAGE_BYTES = 2**31 - 1
@@ -195,17 +194,15 @@ class Settings:
             auth_jwt_token=self.auth_jwt_token if keeps_token else "",
         )
 
-    def plain_endpoints(self) -> Sequence[Endpoint]:
-        """Returns the endpoints if a plain TCP connection is enough to make a request, and otherwise an empty tuple."""
-        secure = self.certs_dir or self.cacert or self.cert or self.key or not self.insecure_transport
-        login = self.user or self.auth_jwt_token
-        if secure or login or self.debug or self.max_request_bytes or self.max_recv_bytes:
-            return ()
-        with contextlib.suppress(ValueError):  # Client reports the invalid endpoint later
-            endpoints = parse_endpoints(self.endpoints)
-            if not any(endpoint.secure or endpoint.target.startswith("unix:") for endpoint in endpoints):
-                return endpoints
-        return ()
+    @property
+    def keepalive(self) -> tuple[float, float]:
+        """The seconds of silence before a ping, and the seconds within which the server must then respond."""
+        return max(self.keepalive_time_s, MIN_KEEPALIVE_S), self.keepalive_timeout_s
+
+    @property
+    def prompts(self) -> bool:
+        """Whether login() has to ask for the password."""
+        return bool(self.user) and not (self.auth_jwt_token or self.password or ":" in self.user)
 
     def client(self, *, wait_for_endpoints: bool = False) -> aio.Client:
         """Returns a client that tries the endpoints in the given order. Without `wait_for_endpoints`, the client gives
@@ -217,7 +214,7 @@ class Settings:
             password=password,
             timeout_s=self.command_timeout_s,
             dial_timeout_s=self.dial_timeout_s,
-            keepalive_s=max(self.keepalive_time_s, MIN_KEEPALIVE_S),
+            keepalive_s=self.keepalive[0],
             keepalive_timeout_s=self.keepalive_timeout_s,
             wait_for_endpoints=wait_for_endpoints,
             shuffle=False,
@@ -234,8 +231,8 @@ class Settings:
             return "", ""
         if self.password:
             return self.user, self.password
-        name, colon, password = self.user.partition(":")
-        if not colon:
+        name, _, password = self.user.partition(":")
+        if self.prompts:
             if not sys.stdin.isatty():
                 raise CommandFailed(
                     f"no password for user {name}: {self.user_flag} {name}:PASSWORD", BAD_ARGUMENTS
@@ -260,8 +257,6 @@ class Settings:
         """Returns the TLS settings, or None for no TLS. --certs-dir, --cacert, --cert, --key and
         --insecure-transport=false each enable TLS for endpoints without a scheme. Raises CommandFailed."""
         if self.certs_dir:
-            from kvstore.client.tls import from_directory
-
             if other := next((name for name in contexts.TLS_FILES if getattr(self, name)), None):
                 raise bad_arguments(
                     f"--certs-dir cannot be combined with --{other}: remove one of the flags, or unset its "

@@ -1,31 +1,25 @@
 """Output formats, one module for each. They turn responses into bytes and do no I/O."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 
-@dataclass(frozen=True)
-class EndpointStatus:
+class EndpointStatus(NamedTuple):
     endpoint: str
     response: pb.StatusResponse
 
 
-@dataclass(frozen=True)
-class EndpointHealth:
+class EndpointHealth(NamedTuple):
     endpoint: str
     healthy: bool
     took_s: float
     error: str = ""  # "": healthy
 
 
-@dataclass(frozen=True)
-class EndpointHash:
+class EndpointHash(NamedTuple):
     endpoint: str
     response: pb.HashKVResponse
 

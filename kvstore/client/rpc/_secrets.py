@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any, cast
+
+_CO_COROUTINE = 0x80  # inspect.CO_COROUTINE; importing inspect would make a short command a tenth slower
 
 
 class _Concealed(str):
@@ -49,9 +50,8 @@ def handles_password[Function: Callable[..., Any]](function: Function) -> Functi
             _forget_frames(error, unrelated)
             raise
 
-    return cast(
-        Function, functools.wraps(function)(call_and_await if inspect.iscoroutinefunction(function) else call)
-    )
+    is_coroutine = function.__code__.co_flags & _CO_COROUTINE
+    return cast(Function, functools.wraps(function)(call_and_await if is_coroutine else call))
 
 
 def _forget_frames(error: BaseException | None, unrelated: BaseException | None) -> None:

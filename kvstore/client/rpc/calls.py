@@ -10,6 +10,7 @@ from collections import deque
 from typing import Protocol
 
 from kvstore.client.transport.replies import Ending, Head
+from kvstore.rpc import Status
 from kvstore.transport.wire.messages import MessageReader
 
 
@@ -22,6 +23,35 @@ class CallListener(Protocol):
 
     def drained(self) -> None:
         """Called when all data that send() had to queue has been written."""
+
+
+class UnaryResponse:
+    """The listener of a unary RPC. `ending` is None until the RPC has ended."""
+
+    __slots__ = ("data", "ending", "is_single_message")
+
+    def __init__(self) -> None:
+        self.data: bytes | None = None
+        self.ending: Ending | None = None
+        self.is_single_message = True
+
+    def message(self, data: bytes) -> None:
+        self.is_single_message = self.data is None
+        self.data = data
+
+    def ended(self, ending: Ending) -> None:
+        self.ending = ending
+
+    def drained(self) -> None:
+        pass
+
+    def result(self, ending: Ending) -> tuple[Ending, bytes]:
+        """Returns the final status and, if that is OK, the response."""
+        if ending.status is not Status.OK:
+            return ending, b""
+        if self.data is None or not self.is_single_message:
+            return Ending(Status.INTERNAL, "the server did not respond with exactly one message"), b""
+        return ending, self.data
 
 
 class Call:

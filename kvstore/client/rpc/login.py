@@ -13,10 +13,20 @@ from collections.abc import Awaitable, Callable
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import AuthNotEnabled, AuthStoreOld, ClientError, InvalidAuthToken, NoUserName
 from kvstore.client.rpc._secrets import concealed
+lazy from kvstore.client.tls import Tls
 
 Authenticate = Callable[[Endpoint, float], Awaitable[str]]
 REFUSALS = (InvalidAuthToken, AuthStoreOld, NoUserName)
 """Errors after which the request had no effect and a new token may help."""
+
+
+def placeholder_token(tls: Tls | None) -> str:
+    """Returns the token that a client with a user sends while authentication is disabled.
+
+    A client with a certificate sends "none". Once authentication is enabled, the member rejects that token and the
+    client logs in. Without any token, the member would instead treat the client as the user that the certificate
+    names."""
+    return "none" if tls is not None and tls.cert_file else ""
 
 
 class Login:

@@ -1,11 +1,10 @@
 """Every remote method the client calls: its path and the types of its messages."""
 
-from __future__ import annotations
+from typing import NamedTuple
 
-from dataclasses import dataclass
+from google.protobuf.message import DecodeError, Message
 
-from google.protobuf.message import Message
-
+from kvstore.client import errors
 from kvstore.pb import changes_pb2 as changes
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb import quota_pb2 as quota
@@ -13,13 +12,21 @@ from kvstore.pb import readiness_pb2 as readiness
 from kvstore.pb.certificates_pb2 import CertificatesStatusRequest, CertificatesStatusResponse
 from kvstore.pb.overview_pb2 import ClientsRequest, ClientsResponse
 from kvstore.pb.readiness_pb2 import AnnounceRequest, AnnounceResponse, Hint, HintsRequest
+from kvstore.rpc import Status
 
 
-@dataclass(frozen=True)
-class Method[Request: Message, Response: Message]:
+class Method[Request: Message, Response: Message](NamedTuple):
     path: str
     request: type[Request]
     response: type[Response]
+
+    def decode(self, payload: bytes, *, write: bool) -> Response:
+        """Parses a response. Raises ClientError if it is malformed, or OutcomeUnknown if the request was a write."""
+        try:
+            return self.response.FromString(payload)
+        except DecodeError as error:
+            kind = errors.OutcomeUnknown if write else errors.ClientError
+            raise kind(f"cannot decode the response: {error}", code=Status.INTERNAL) from None
 
 
 def etcd[Request: Message, Response: Message](

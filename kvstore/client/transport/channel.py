@@ -14,14 +14,13 @@ import ssl
 
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosed, Unreachable
-from kvstore.client.rpc.calls import Call, CallListener
+from kvstore.client.rpc.calls import Call, CallListener, UnaryResponse
 from kvstore.client.rpc.settings import Settings
 from kvstore.client.tls import TlsContext
 from kvstore.client.transport.connection import Address, Connection, State
 from kvstore.client.transport.dial import DialFailed, Make, dial
 from kvstore.client.transport.heads import Heads, Metadata
-from kvstore.client.transport.replies import Delivery, Ending
-from kvstore.rpc import Status
+from kvstore.client.transport.replies import Ending
 from kvstore.shared.backoff import Backoff
 
 BACKOFF_FIRST_S = 0.05
@@ -34,26 +33,18 @@ CLOSED = "the client was closed"
 _LOST = DialFailed("the connection was lost")
 
 
-class _UnaryListener:
-    """The listener of a unary call."""
+class _UnaryListener(UnaryResponse):
+    """The listener of a unary call, which passes the final status to a future."""
 
-    __slots__ = ("data", "done", "is_single_message")
+    __slots__ = ("done",)
 
     def __init__(self, done: asyncio.Future[Ending]) -> None:
+        super().__init__()
         self.done = done
-        self.data: bytes | None = None
-        self.is_single_message = True
-
-    def message(self, data: bytes) -> None:
-        self.is_single_message = self.data is None
-        self.data = data
 
     def ended(self, ending: Ending) -> None:
         if not self.done.done():
             self.done.set_result(ending)
-
-    def drained(self) -> None:
-        pass
 
 
 class Channel:
@@ -303,10 +294,10 @@ class Channel:
         on the event loop's clock."""
         connection, loop = self._connection, asyncio.get_running_loop()
         if connection is None or not connection.takes_calls:
-            return Ending(Status.UNAVAILABLE, _LOST.reason, Delivery.UNSENT), b""
+            return Ending.unsent(_LOST.reason), b""
         left_s = deadline - loop.time()
         if left_s <= 0:
-            return Ending(Status.DEADLINE_EXCEEDED, "no time is left for the call", Delivery.UNSENT), b""
+            return Ending.too_late(), b""
         listener = _UnaryListener(loop.create_future())
         # The header block contains the token, so no variable of this frame may hold it while the call waits.
         call = connection.open(
@@ -317,11 +308,7 @@ class Channel:
         except asyncio.CancelledError:
             connection.cancel(call)
             raise
-        if ending.status is not Status.OK:
-            return ending, b""
-        if listener.data is None or not listener.is_single_message:
-            return Ending(Status.INTERNAL, "the server did not respond with exactly one message"), b""
-        return ending, listener.data
+        return listener.result(ending)
 
     def open(
         self, path: str, metadata: Metadata, listener: CallListener, message: bytes | None = None

@@ -49,7 +49,7 @@ async def dial(
     ranks = {address: rank for rank, address in enumerate(last)}
     addresses.sort(key=lambda family_and_address: ranks.get(family_and_address[1], -1))
     sock = await first_of(addresses)
-    name = (endpoint.domain or _host(endpoint)).removesuffix(".") if context is not None else None
+    name = endpoint.server_name if context is not None else None
     connection = make()
     connection.socket = sock
     if len(addresses) > 1:
@@ -188,7 +188,7 @@ async def _addresses(endpoint: Endpoint) -> list[tuple[int, Address]]:
         if not hasattr(socket, "AF_UNIX"):
             raise DialFailed("Python has no Unix sockets on this system")
         return [(socket.AF_UNIX, endpoint.target.removeprefix("unix:"))]
-    host, port = _host(endpoint), int(endpoint.target.rpartition(":")[2])
+    host, port = endpoint.host, endpoint.port
     for family in (socket.AF_INET, socket.AF_INET6):
         with contextlib.suppress(OSError, ValueError):
             socket.inet_pton(family, host)
@@ -199,12 +199,6 @@ async def _addresses(endpoint: Endpoint) -> list[tuple[int, Address]]:
         text = error.strerror if isinstance(error, OSError) else str(error)
         raise DialFailed(f"no address for {host!r}: {text}") from None
     return [(family, address[:2]) for family, _, _, _, address in results]
-
-
-def _host(endpoint: Endpoint) -> str:
-    if endpoint.target.startswith("unix:"):
-        return "localhost"
-    return endpoint.target.rpartition(":")[0].removeprefix("[").removesuffix("]")
 
 
 async def _start_transport(
@@ -245,7 +239,7 @@ async def _speaks_tls(endpoint: Endpoint) -> bool:
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             sock = await first_of(await _addresses(endpoint))
-            transport = await _start_transport(sock, endpoint, context, _host(endpoint), asyncio.Protocol)
+            transport = await _start_transport(sock, endpoint, context, endpoint.host, asyncio.Protocol)
             cast(asyncio.Transport, transport).abort()
     except ssl.SSLError as error:
         return "_ALERT_" in str(error.reason)

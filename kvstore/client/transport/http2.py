@@ -199,7 +199,7 @@ class Http2:
     def _fail_waiting(self, text: str) -> None:
         for call in list(self._waiting):
             self._forget(call)
-            call.listener.ended(Ending(Status.UNAVAILABLE, text, Delivery.UNSENT))
+            call.listener.ended(Ending.unsent(text))
 
     def _forget(self, call: Call) -> None:
         call.has_ended = True

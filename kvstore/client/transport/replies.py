@@ -4,10 +4,9 @@ The client offers no dynamic HPACK table, so equal blocks have equal meanings, a
 servers use a dynamic table anyway, so nothing is cached while the table has entries.
 """
 
-from __future__ import annotations
-
-from dataclasses import dataclass
 from enum import Enum
+from functools import cached_property
+from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from hpack import Decoder
@@ -30,13 +29,22 @@ class Delivery(Enum):
     UNSENT = "not a byte of it left this client"
 
 
-@dataclass(frozen=True, slots=True)
-class Ending:
+class Ending(NamedTuple):
     """The final status of an RPC. `text` is the server's message, if it sent one."""
 
     status: Status
     text: str = ""
     delivery: Delivery = Delivery.SENT
+
+    @staticmethod
+    def unsent(text: str) -> Ending:
+        """Returns the status of an RPC for which there was no connection."""
+        return Ending(Status.UNAVAILABLE, text, Delivery.UNSENT)
+
+    @staticmethod
+    def too_late() -> Ending:
+        """Returns the status of an RPC whose deadline passed before it started."""
+        return Ending(Status.DEADLINE_EXCEEDED, "no time is left for the call", Delivery.UNSENT)
 
 
 # https://github.com/grpc/grpc/blob/master/doc/http-grpc-status-mapping.md
@@ -78,8 +86,7 @@ def reset_ending(code: int, *, answered: bool) -> Ending:
     )
 
 
-@dataclass(frozen=True, slots=True)
-class Head:
+class Head(NamedTuple):
     """A parsed header block.
 
     `http` is the HTTP status code (:status), or 0 for trailers. `ending` is the RPC's status if this block ends the
@@ -91,13 +98,29 @@ class Head:
     refusal: Ending | None
 
 
+_NO_STATUS = Ending(Status.UNKNOWN, "the server ended the call without a grpc-status")
+_HEADERS, _TRAILERS = Head(200, b"identity", _NO_STATUS, None), Head(0, b"identity", Ending(Status.OK), None)
+USUAL_BLOCKS = {
+    bytes.fromhex("880f10106170706c69636174696f6e2f67727063"): _HEADERS,  # kvstore
+    bytes.fromhex("000b677270632d7374617475730130"): _TRAILERS,
+    bytes.fromhex("20880f108b1d75d0620d263d4c4d6564"): _HEADERS,  # the first response of etcd
+    bytes.fromhex("880f108b1d75d0620d263d4c4d6564"): _HEADERS,
+    bytes.fromhex("00889acac8b21234da8f013000899acac8b5254207317f00"): _TRAILERS,
+}
+"""The blocks of successful responses. Each cache starts with them, so that a short command does not import hpack."""
+
+
 class HeadReader:
     """The HPACK decoder of one connection, with a cache of the header blocks that it has decoded."""
 
     def __init__(self) -> None:
-        self._decoder = Decoder(max_header_list_size=HEADER_LIST_BYTES_MAX)
-        self._decoder.header_table_size = 0
-        self._cache: dict[bytes, Head] = {}
+        self._cache = dict(USUAL_BLOCKS)
+
+    @cached_property
+    def _decoder(self) -> Decoder:
+        decoder = Decoder(max_header_list_size=HEADER_LIST_BYTES_MAX)
+        decoder.header_table_size = 0
+        return decoder
 
     def read(self, block: bytes) -> Head:
         """Decodes a header block. Raises ConnectionFault if it is malformed or too large."""
@@ -137,7 +160,7 @@ def _parse_head(fields: dict[bytes, bytes]) -> Head:
         text = unquote_to_bytes(fields.get(b"grpc-message", b"")).decode("utf-8", "replace")
         ending = Ending(_status(grpc_status), text)
     else:
-        ending = refusal or Ending(Status.UNKNOWN, "the server ended the call without a grpc-status")
+        ending = refusal or _NO_STATUS
     return Head(http, fields.get(b"grpc-encoding", b"identity"), ending, refusal)
 
 

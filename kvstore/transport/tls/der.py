@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import binascii
 import os
-import re
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Final
 
-_PEM: Final = re.compile(rb"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----([^-]*)-----END")
+_PEM_LABELS: Final = (b"CERTIFICATE", b"X509 CERTIFICATE", b"TRUSTED CERTIFICATE")
 _VERSION_TAG: Final = 0xA0
 _UTC_TIME_TAG: Final = 0x17
 _BMP_STRING_TAG: Final = 0x1E
@@ -26,7 +25,7 @@ def read_der(path: str) -> tuple[bytes, ...]:
         return ()
     try:
         with open(path, "rb") as file:
-            return tuple(map(binascii.a2b_base64, _PEM.findall(file.read())))
+            return tuple(_certificates(file.read()))
     except OSError, ValueError:
         return ()
 
@@ -35,9 +34,18 @@ def first_to_expire(pem: bytes) -> tuple[float, str]:
     """Returns the Unix time of the earliest expiry in a PEM file, and that certificate's common name. Raises
     ValueError."""
     try:
-        return min(_read_certificate(binascii.a2b_base64(body)) for body in _PEM.findall(pem))
+        return min(map(_read_certificate, _certificates(pem)))
     except IndexError, ValueError:
         raise ValueError("expected X.509 certificates in PEM format") from None
+
+
+def _certificates(pem: bytes) -> Iterator[bytes]:
+    """Yields the DER encoding of each certificate in a PEM file. Raises ValueError."""
+    for block in pem.split(b"-----BEGIN ")[1:]:
+        label, _, rest = block.partition(b"-----")
+        body, _, end = rest.partition(b"-")
+        if label in _PEM_LABELS and end.startswith(b"----END"):
+            yield binascii.a2b_base64(body)
 
 
 def _read_certificate(der: bytes) -> tuple[float, str]:

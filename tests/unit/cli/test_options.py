@@ -9,7 +9,6 @@ import click
 import pytest
 
 from kvstore.cli.failures import CommandFailed
-from kvstore.cli.fastpath import commands as quick
 from kvstore.cli.main import GROUPS, main, root
 from kvstore.cli.options import DURATIONS, NAMES, SWITCHES, Settings, from_environment
 from kvstore.cli.run import variables
@@ -140,8 +139,6 @@ def test_arguments_that_etcdctl_ignores(command, capsys):
 
 @pytest.mark.parametrize("text", ["0x7b", "7_b", " 7b", ""])
 def test_ids_are_nothing_but_hexadecimal_digits(text, capsys):
-    with pytest.raises(quick.Unusual):
-        quick._lease(text)
     for command in ("lease revoke", "member remove"):
         assert main(["--endpoints=127.0.0.1:1", "--command-timeout=1ms", *command.split(), text]) == 128
         assert f'parsing "{text}": invalid syntax), expecting ID in Hex' in capsys.readouterr().err

@@ -31,11 +31,43 @@ sys.exit(main())
 """
 
 
-@pytest.mark.parametrize("module", ["click", "kvstore.cli.commands.watch"])
-def test_early_interrupt_ends_kvctl_without_a_traceback(module):
-    words = [sys.executable, "-c", INTERRUPTED_IMPORT_SCRIPT, "watch", "key", module]
+@pytest.mark.parametrize(
+    ("command", "module"),
+    [("watch", "click"), ("watch", "kvstore.cli.commands.watch"), ("get", "google.protobuf")],
+)
+def test_early_interrupt_ends_kvctl_without_a_traceback(command, module):
+    arguments = [command, "key", "--endpoints=127.0.0.1:1", module]
+    words = [sys.executable, "-c", INTERRUPTED_IMPORT_SCRIPT, *arguments]
     result = subprocess.run(words, capture_output=True, text=True)
     assert (result.stdout, result.stderr, result.returncode) == ("", "", -signal.SIGINT)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [[], ["--max-recv-bytes=99"]], ids=["fast path", "click and client"])
+async def test_interrupt_while_a_request_waits(flags):
+    async def interrupts(peer):
+        await peer.greet()
+        await peer.request()
+        process.send_signal(signal.SIGINT)
+        await peer.until_gone()
+
+    async with serving(interrupts) as server:
+        words = [
+            "-c",
+            INTERRUPTED_IMPORT_SCRIPT,
+            "put",
+            "k",
+            "v",
+            f"--endpoints={server.endpoint}",
+            *flags,
+            "",
+        ]
+        process = await asyncio.create_subprocess_exec(sys.executable, *words, stderr=subprocess.PIPE)
+        assert (await process.communicate(), process.returncode, server.connections) == (
+            (None, b"\n"),
+            130,
+            1,
+        )
 
 
 FAILING_IMPORT_SCRIPT = """

@@ -1,1 +1,0 @@
-"""Runs the commands that scripts repeat without loading click and protobuf."""
