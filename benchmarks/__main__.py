@@ -22,7 +22,7 @@ from rich.console import Console
 from benchmarks.cases import archive, common_requests, fairness, growth, large_store, leases
 from benchmarks.cases.routed import container, many_sites, page_load, photos, ready, request_rate
 from benchmarks.cases.watches import rows as watches
-from benchmarks.cases.workloads import client, compaction, defrag, kubernetes, large_values, restore
+from benchmarks.cases.workloads import client, commands, compaction, defrag, kubernetes, large_values, restore
 from benchmarks.harness import place
 from benchmarks.harness.bench import Bench
 from benchmarks.harness.load import LoadFailed
@@ -66,6 +66,7 @@ CASES = {
     "compaction": Case("the slowest put during a compaction", compaction.measure, COMPILED_ONLY),
     "restore": Case("from a backup of 1 GiB to a serving member", restore.measure, COMPILED_ONLY),
     "client": Case("gets, locks and ranges of three Python clients", client.measure, COMPILED_ONLY),
+    "kvctl": Case("CPU time of short commands, compared with etcdctl", commands.measure, COMPILED_ONLY),
     "fairness": Case("how each kind of large request delays other clients", fairness.measure, UNPUBLISHED),
     "growth": Case("CPU time at a usual size and at ten times that size", growth.measure, COMPILED_ONLY),
     "archive": Case("puts with and without an archive", archive.measure, UNPUBLISHED),
@@ -115,7 +116,7 @@ def parse_options():
         "--rows",
         default="",
         metavar="REGEX",
-        help="for client, fairness, growth, routed and watches: measure only the rows that match",
+        help="for client, fairness, growth, kvctl, routed and watches: measure only the rows that match",
     )
     add("--network", type=milliseconds, metavar="1ms", help="one-way delay between emulated hosts")
     add("--cpu", type=float, metavar="0.5", help="cores of an emulated host (default: 0.5)")

@@ -2,10 +2,14 @@
 
 import contextlib
 import os
+import resource
+import subprocess
 import time
 from pathlib import Path
 
 from benchmarks.cases.memory import descendants
+from benchmarks.harness.load import LoadFailed
+from tools.launcher.programs import clean_environment
 
 
 def cpu_s(pid):
@@ -22,6 +26,16 @@ async def timed(pids, work):
     before_s, started_s = sum(map(cpu_s, pids)), time.perf_counter()
     await work()
     return sum(map(cpu_s, pids)) - before_s, time.perf_counter() - started_s
+
+
+def command_ms(command, variables=None):
+    """Runs a command, and returns its CPU time in milliseconds. Raises LoadFailed."""
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    result = subprocess.run(command, env=clean_environment() | (variables or {}), capture_output=True)
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    if result.returncode:
+        raise LoadFailed(f"{' '.join(command)}: {result.stderr.decode()}")
+    return (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) * 1000
 
 
 def own_cpu_s(pid):

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import re
-import resource
 import subprocess
 import time
 from collections import defaultdict
@@ -11,7 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import NamedTuple
 
-from benchmarks.cases.cpu import cpu_s, own_cpu_s
+from benchmarks.cases.cpu import command_ms, cpu_s, own_cpu_s
 from benchmarks.harness.bench import Bench, client_of
 from benchmarks.harness.load import LoadFailed
 from benchmarks.reports import sections
@@ -20,7 +19,7 @@ from kvstore.client import Client, Op
 from kvstore.shared.instance import Instance, encode
 from tools.launcher.cluster import Member
 from tools.launcher.ports import free_ports
-from tools.launcher.programs import KVCTL, clean_environment, program_path
+from tools.launcher.programs import clean_environment, program_path
 
 BOTH = (KVSTORE, ETCD)
 REPETITIONS = 200
@@ -59,17 +58,12 @@ class Store(NamedTuple):
 
     def command(self, *words):
         """Returns the command line of this server's own client."""
-        program = KVCTL if self.server == KVSTORE else [program_path("etcdctl")]
-        return [*program, f"--endpoints={self.member.endpoint}", *words]
+        program = self.bench.kvctl if self.server == KVSTORE else program_path("etcdctl")
+        return [program, f"--endpoints={self.member.endpoint}", *words]
 
     def command_ms(self, *words):
         """Returns the CPU time of a command. Raises LoadFailed."""
-        before = resource.getrusage(resource.RUSAGE_CHILDREN)
-        result = subprocess.run(self.command(*words), env=clean_environment(), capture_output=True)
-        after = resource.getrusage(resource.RUSAGE_CHILDREN)
-        if result.returncode:
-            raise LoadFailed(f"{' '.join(words)}: {result.stderr.decode()}")
-        return (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) * 1000
+        return command_ms(self.command(*words))
 
     @asynccontextmanager
     async def running(self, *words):
@@ -239,6 +233,8 @@ ROWS = {
     "busy clients": (busy_clients, 3, (KVSTORE,)),
 }
 """Each row's function, its usual size, and the servers that do its job. The function returns milliseconds by name."""
+TARGETS = {"watch .* 100,000 events": 1.3, "a range .* over 50,000 deleted keys": 0.2}
+"""The highest acceptable ratio to etcd or etcdctl, by a pattern for the names of figures."""
 
 
 async def measure(bench):
@@ -254,7 +250,9 @@ async def measure(bench):
                     values[name, size][server].append(cost_ms)
             bench.say(f"{row}, {size:,}")
     names = [name for name, _ in values]
-    return [
-        Figure(sections.GROWTH, name.format(f"{size:,}"), "ms", dict(values[name, size]))
-        for name, size in sorted(values, key=lambda row: names.index(row[0]))
-    ]
+    figures = []
+    for name, size in sorted(values, key=lambda row: names.index(row[0])):
+        label = name.format(f"{size:,}")
+        target = next((ratio for pattern, ratio in TARGETS.items() if re.fullmatch(pattern, label)), None)
+        figures.append(Figure(sections.GROWTH, label, "ms", dict(values[name, size]), target))
+    return figures

@@ -49,6 +49,11 @@ class Bench:
     def program(self, server):
         return program_path(self.etcd if server == ETCD else server)
 
+    @property
+    def kvctl(self):
+        """The kvctl of the build that is measured."""
+        return str(Path(self.program(KVSTORE)).with_name("kvctl"))
+
     def say(self, text):
         print(f"{time.strftime('%H:%M:%S')} {text}", file=sys.stderr, flush=True)
 

@@ -29,6 +29,7 @@ ROWS = {
     f"{client_load.GET_TASKS} concurrent gets": ("gets", {"aetcd": 2.0, "etcd-client-py": 4.0}),
     "acquiring and releasing an uncontended lock": ("lock", {"aetcd": 1.0}),
     f"reading a range of {client_load.RANGE_KEYS:,} keys": ("range", {"aetcd": 1.0}),
+    f"CPU time of values() with {client_load.RANGE_KEYS:,} keys": ("values", {"aetcd": 0.8}),
 }
 """The workload of each row, and the target for the ratio to each library."""
 
@@ -37,13 +38,14 @@ async def measure(bench: Bench) -> list[Figure]:
     figures = []
     for row in filter(re.compile(bench.rows).search, ROWS):
         workload, targets = ROWS[row]
-        rates = await _rates(bench, workload, targets)
+        unit = "ms" if row.startswith("CPU time") else "/s"
+        results = await _results(bench, workload, targets, unit)
         figures += [
             Figure(
                 HEADLINE,
                 f"Python client, {row}, compared with {name} {VERSIONS[name]}",
-                "/s",
-                {KVSTORE: rates[KVSTORE], name: rates[name]},
+                unit,
+                {KVSTORE: results[KVSTORE], name: results[name]},
                 at_least=target,
             )
             for name, target in targets.items()
@@ -51,19 +53,20 @@ async def measure(bench: Bench) -> list[Figure]:
     return figures
 
 
-async def _rates(bench: Bench, workload: str, peers: Iterable[str]) -> dict[str, list[float]]:
-    """Returns the rate of each run, by library. Raises LoadFailed."""
+async def _results(bench: Bench, workload: str, peers: Iterable[str], unit: str) -> dict[str, list[float]]:
+    """Returns the rate ("/s") or the CPU time per operation ("ms") of each run, by library. Raises LoadFailed."""
     pythons = {KVSTORE: sys.executable}
     for name in peers:
         environment = f".cache/{name}-{VERSIONS[name]}"
         _run("make", f"{environment}/.got")
         pythons[name] = f"{environment}/bin/python"
-    rates = defaultdict(list)
+    results = defaultdict(list)
     for name in bench.alternate(servers=tuple(pythons)):
         async with single_member(bench, KVSTORE) as member:
             arguments = name, member.endpoint, workload, str(bench.size(RATE_RUN_S, 0.3))
-            rates[name].append(float(_run(pythons[name], "-P", client_load.__file__, *arguments).split()[0]))
-    return rates
+            per_s, cpu_s = map(float, _run(pythons[name], "-P", client_load.__file__, *arguments).split())
+            results[name].append(per_s if unit == "/s" else cpu_s * 1000)
+    return results
 
 
 def _run(*command: str) -> str:

@@ -40,9 +40,9 @@ async def measure(bench: Bench) -> list[Figure]:
     await write_archive(bench, snapshot, archive)
     etcdutl = Path(shutil.which(bench.program(ETCD)) or ETCD).with_name("etcdutl")
     commands = {
-        ARCHIVE: [kvctl(bench), "snapshot", "restore", f"--archive=file://{archive}"],
+        ARCHIVE: [bench.kvctl, "snapshot", "restore", f"--archive=file://{archive}"],
         ETCD: [str(etcdutl), "snapshot", "restore", str(snapshot)],
-        SNAPSHOT: [kvctl(bench), "snapshot", "restore", str(snapshot)],
+        SNAPSHOT: [bench.kvctl, "snapshot", "restore", str(snapshot)],
     }
     seconds = defaultdict(list)
     for kind in bench.alternate(servers=tuple(commands)):
@@ -77,11 +77,6 @@ async def measure(bench: Bench) -> list[Figure]:
     ]
 
 
-def kvctl(bench: Bench) -> str:
-    """Returns the kvctl of the build that is measured."""
-    return str(Path(bench.program(KVSTORE)).with_name("kvctl"))
-
-
 def restore(command: Sequence[str], member: Member) -> None:
     """Runs a restore command for a member. Raises LoadFailed."""
     names = ("name", "data-dir", "initial-cluster", "initial-advertise-peer-urls")
@@ -96,7 +91,7 @@ async def write_archive(bench: Bench, snapshot: Path, archive: Path) -> None:
     flags = [QUOTA, f"--archive-url=file://{archive}"]
     member = new_member("archived", bench.folder, flags, server=bench.program(KVSTORE))
     keep_history = ["--bump-revision=0", "--mark-compacted=false"]
-    restore([kvctl(bench), "snapshot", "restore", str(snapshot), *keep_history], member)
+    restore([bench.kvctl, "snapshot", "restore", str(snapshot), *keep_history], member)
     async with Programs() as programs:
         await programs.start_process(member).wait_line("archived a base snapshot", LIMIT_S)
     shutil.rmtree(member.data_dir)
