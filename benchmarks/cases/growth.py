@@ -8,6 +8,7 @@ import time
 from collections import defaultdict
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from random import Random
 from typing import NamedTuple
 
 from benchmarks.cases.cpu import command_ms, cpu_s, own_cpu_s
@@ -55,6 +56,12 @@ class Store(NamedTuple):
         for _ in range(count):
             await work()
         return (cpu_s(self.member.pid) - now_s) / count * 1000
+
+    async def settle(self):
+        """Waits until the member has stored all writes in its database, which a physical compaction requires."""
+        await self.client.compact(
+            (await self.client.put("settled", "")).revision, physical=True, timeout_s=60
+        )
 
     def command(self, *words):
         """Returns the command line of this server's own client."""
@@ -151,6 +158,43 @@ async def deleted_keys(store, size):
     return figures
 
 
+async def long_keys(store, size):
+    """The keys share more bytes than fit into a key of LMDB. Each request addresses different keys, so that no cache
+    answers it."""
+    prefix, random = "deep/".ljust(600, "d"), Random(size)
+
+    def key(number):
+        return f"{prefix}{number:08}"
+
+    async def load():
+        await store.fill((key(number), "v" * 100) for number in range(size))
+        await store.settle()
+
+    async def put():
+        await store.client.put(key(random.randrange(size)), "w" * 100)
+
+    async def puts():
+        for _ in range(10 * REPETITIONS):
+            await put()
+        await store.settle()
+
+    async def get():
+        await store.client.get(key(random.randrange(size)))
+
+    async def read_range(count):
+        first = random.randrange(size - count + 1)
+        await store.client.get(key(first), range_end=key(first + count))
+
+    name = "{} keys with a common prefix of 600 bytes"
+    return {
+        f"loading {name}": await store.member_ms(load, 1),
+        f"a put among {name}": await store.member_ms(puts, 1) / (10 * REPETITIONS),
+        f"a get among {name}": await store.member_ms(get, 10 * REPETITIONS),
+        f"a range of 10 among {name}": await store.member_ms(partial(read_range, 10), 10 * REPETITIONS),
+        f"a range of a tenth of {name}": await store.member_ms(partial(read_range, size // 10), 20),
+    }
+
+
 async def output_formats(store, size):
     await store.fill((f"keys/{number:08}", "v" * 100) for number in range(size))
     await store.client.put("keys/~", LAST_VALUE["-w=simple"])
@@ -227,6 +271,7 @@ ROWS = {
     "claim backlog": (claim_from_backlog, 10_000, BOTH),
     "open claims": (open_claims, 100, BOTH),
     "deleted keys": (deleted_keys, 5_000, BOTH),
+    "long keys": (long_keys, 10_000, BOTH),
     "output formats": (output_formats, 10_000, BOTH),
     "preview": (preview, 2_000, (KVSTORE,)),
     "fleet": (fleet, 100, (KVSTORE,)),
