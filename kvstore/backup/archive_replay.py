@@ -21,7 +21,7 @@ from kvstore.member.commands import Kind, decode_commands
 from kvstore.member.replication.driver import apply_config
 from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.encoding.checksums import SUMS_KEY, decode_sums
-from kvstore.member.state.encoding.records import META
+from kvstore.member.state.encoding.records import BODIES, META
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.storage.backend import DATABASE, BackendOptions, Committed, SyncBackend
 from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
@@ -198,10 +198,10 @@ def _map_in_threads(function: Callable[[bytes], bytes], blocks: Iterable[bytes])
 
 
 def _has_all_sums(env: Any, tables: list[Any]) -> bool:
-    """Returns False for the database of an earlier release with fewer tables, which check_database() upgrades."""
+    """Returns False for the database of a release before data format 2, which check_database() upgrades."""
     with env.begin() as txn:
         encoded_sums = txn.get(SUMS_KEY, db=tables[META])
-    return encoded_sums is not None and len(decode_sums(encoded_sums)[0]) == len(tables)
+    return encoded_sums is not None and len(decode_sums(encoded_sums)[0]) > BODIES
 
 
 def _open_checked(

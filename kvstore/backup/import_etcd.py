@@ -19,11 +19,12 @@ from kvstore.etcd_db.pages import BadDatabase
 from kvstore.etcd_db.reader import Bucket, Database
 from kvstore.member.snapshot import users
 from kvstore.member.state.encoding.key_ranges import prefix_range
-from kvstore.member.state.encoding.records import FLAGS_AT, KV_AT, LEASE_KEYS, LEASES, QUOTAS
+from kvstore.member.state.encoding.long_keys import TREE_VERSION
+from kvstore.member.state.encoding.records import FLAGS_AT, KV_AT, LEASE_KEYS, LEASES, LONG_KEYS, META, QUOTAS
 from kvstore.member.state.mvcc.quotas import PREFIX_BYTES_MAX, Quota, Quotas
 from kvstore.member.state.storage.process import commit, encode_frame
 from kvstore.member.state.storage.reader import Reader
-from kvstore.member.state.storage.tables import attachment, lease_db_key
+from kvstore.member.state.storage.tables import FEATURE_VERSION_KEY, ID, attachment, lease_db_key
 from kvstore.pb.internal_pb2 import LeaseRecord, QuotaRecord
 from kvstore.pb.leasepb_pb2 import Lease
 from kvstore.pb.mvccpb_pb2 import KeyValue
@@ -103,6 +104,10 @@ class _Loader:
                 loaded.keys += count
                 loaded.attached += len(rows)
             plan.store_history()
+        with self._env.begin() as txn:
+            has_trees = txn.stat(self._tables[LONG_KEYS])["entries"]
+        if has_trees:  # long keys with a common prefix require data format 3
+            self._store({(META, FEATURE_VERSION_KEY): ID.pack(TREE_VERSION)})
 
     def _store(self, operations: dict[tuple[int, bytes], bytes | None]) -> None:
         """Commits rows to LMDB. `operations` maps (table, key) to a value."""

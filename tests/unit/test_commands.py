@@ -17,6 +17,7 @@ from kvstore.member.commands import (
     encode_batch,
 )
 from kvstore.member.state.encoding.large_records import SPLIT_VERSION
+from kvstore.member.state.encoding.long_keys import TREE_VERSION
 from kvstore.pb import internal_pb2 as internal
 from kvstore.pb import quota_pb2 as quota
 from kvstore.pb import readiness_pb2 as readiness
@@ -98,7 +99,7 @@ def test_new_commands_need_a_new_feature_version():
     the command is proposed, and only then add the kind or field to the tables above."""
     versions = {Kind[name]: version for version, names in KINDS.items() for name in names.split()}
     assert versions == {kind: REQUIRED_VERSIONS.get(kind, 0) for kind in Kind}
-    assert max(*KINDS, *FIELDS, *ALARMS, SPLIT_VERSION) == FEATURE_VERSION
+    assert max(*KINDS, *FIELDS, *ALARMS, SPLIT_VERSION, TREE_VERSION) == FEATURE_VERSION
     assert AlarmType.keys() == " ".join(ALARMS.values()).split()
     assert "read_only" in FIELDS[READ_ONLY_VERSION][internal.MemberRecord]
     listed_fields = {}

@@ -9,8 +9,7 @@ Start and size locate the version's KeyValue in etcd's file. An irregular KeyVal
 tombstone lacks its revision, and kvstore needs the key to be the first field.
 
 As in encoding/records.py, a record's *position* is its encoded revision, and its *remainder* is everything
-after the position. A key's *place* is its LMDB key. Long keys with the same first bytes have the same place,
-and their records share one row, called a *bucket*. (Only `is_bucket` refers to a bucket of etcd's database.)
+after the position. A *long* key has more than SHORT_MAX bytes.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ import struct
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import accumulate, groupby, pairwise
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 from kvstore.etcd_db import schema
@@ -41,14 +40,15 @@ from kvstore.member.state.encoding.records import (
     PREVIOUS_AT,
     SHORT_MAX,
     SUB_MAX,
-    joined,
     main_of,
-    place_of,
 )
 from kvstore.member.state.mvcc.versions import lease_of
+from kvstore.member.state.storage.long_key_writes import store_long_keys
 from kvstore.pb.mvccpb_pb2 import KeyValue
 
 BLOCKS_PER_RUN = 128
+_FIRST_KEY_BYTES_MAX = 2_048
+"""The first key of each block is cut to this length, because the first keys of all blocks are held in memory."""
 _REVISION_MAX = (1 << 63) - 1
 _ENTRY = struct.Struct(f">{PREVIOUS_AT}s{KV_AT - PREVIOUS_AT}sQIB")
 _UNLINKED_ENTRY = struct.Struct(f">QI{FLAGS_AT - PREVIOUS_AT}xBQIB")
@@ -74,9 +74,7 @@ class Run(NamedTuple):
     first: bytes  # etcd's first and last revision in the batch
     last: bytes
     entries: range  # offsets in the index file
-    # The first key of each block. It is cut to SHORT_MAX bytes, because longer keys with the same first bytes share a
-    # row (a bucket), which must not be divided between batches.
-    first_keys: list[bytes]
+    first_keys: list[bytes]  # the first key of each block, up to _FIRST_KEY_BYTES_MAX bytes
     offsets: list[int]  # the start of each block in the runs file, and the end of the last block
 
 
@@ -136,7 +134,7 @@ class Batches:
         self._await_turn()
         offsets = list(accumulate(map(len, blocks), initial=os.fstat(self._files.runs).st_size))
         _write(self._files.runs, b"".join(blocks), offsets[0])
-        first_keys = [key[:SHORT_MAX] for key in keys[::block_keys]]
+        first_keys = [key[:_FIRST_KEY_BYTES_MAX] for key in keys[::block_keys]]
         return Run(
             first, revision, range(offset, offset + ENTRY_BYTES * len(keys), ENTRY_BYTES), first_keys, offsets
         )
@@ -156,10 +154,13 @@ class Batches:
                 leases = map(lease_of, map(bytes.__add__, positions, remainders))
                 leased_keys += [(lease, key) for lease, key in zip(leases, keys) if lease]
             records = map(b"".join, zip(positions, remainders, checks_of(zip(positions, remainders))))
-            has_long_keys = max(map(len, keys)) > SHORT_MAX
-            items = list(zip(map(place_of, keys) if has_long_keys else keys, records))
+            items = list(zip(keys, records))
             count += [record[FLAGS_AT] for _, record in items].count(0)
-            self._append({KEYS: _in_buckets(items) if has_long_keys else items}, KEYS, sum_of_newest(items))
+            long_records: dict[bytes, bytes] = {}
+            if max(map(len, keys)) > SHORT_MAX:
+                long_records = {key: record for key, record in items if len(key) > SHORT_MAX}
+                items = [item for item in items if item[0] not in long_records]
+            self._append({KEYS: items}, KEYS, sum_of_newest(items), long_records)
         return count, leased_keys
 
     def history(self, entries: range) -> None:
@@ -176,6 +177,7 @@ class Batches:
             {HISTORY: zip(positions, remainders), CHECKS: zip(positions, checks)},
             HISTORY,
             sum_of(zip(positions, remainders)),
+            {},
         )
 
     def _read_runs(
@@ -208,7 +210,7 @@ class Batches:
         return newest
 
     def _portions(self, newest: dict[bytes, int]) -> Iterator[tuple[list[bytes], list[_Entry]]]:
-        """Yields the keys in order with their entries, in portions of bounded size. A bucket is never divided."""
+        """Yields the keys in order with their entries, in portions of bounded size."""
         assert self._index is not None
         index, keys = self._index, sorted(newest)
         entries = [_ENTRY.unpack_from(index, newest[key]) for key in keys]
@@ -216,15 +218,18 @@ class Batches:
         start = 0
         while start < len(keys):
             end = bisect_left(sizes, sizes[start] + 2 * self._batch_bytes, start + 1, len(keys))
-            while end < len(keys) and place_of(keys[end]) == place_of(keys[end - 1]):
-                end += 1
             yield keys[start:end], entries[start:end]
             start = end
 
     def _append(
-        self, rows: dict[int, Iterable[tuple[bytes, bytes]]], table: int, checksum_delta: int
+        self,
+        rows: dict[int, Iterable[tuple[bytes, bytes]]],
+        table: int,
+        checksum_delta: int,
+        long_records: dict[bytes, bytes],
     ) -> None:
-        """Appends rows to tables in one transaction, and adds `checksum_delta` to the checksum of `table`."""
+        """Appends rows to tables in one transaction, and adds `checksum_delta` to the checksum of `table`. Also stores
+        `long_records`, which maps long keys to their newest records."""
         self._await_turn()
         with self._env.begin(write=True) as txn:
             for number, items in rows.items():
@@ -233,6 +238,7 @@ class Batches:
                     raise AssertionError(f"the rows of table {number} are out of order")
             sums = load_sums(txn, self._tables)
             sums[table] += checksum_delta
+            store_long_keys(txn, self._tables, long_records, sums, trees=True)
             store_sums(txn, self._tables, sums)
 
 
@@ -250,15 +256,6 @@ def _records(entries: Iterable[_Entry], read: Callable[[int, int], bytes]) -> tu
         positions.append(position)
         remainders.append(links + value)
     return positions, remainders
-
-
-def _in_buckets(items: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """Combines the records of long keys that have the same place."""
-    rows = []
-    for place, group in groupby(items, lambda item: item[0]):
-        records = [record for _, record in group]
-        rows.append((place, joined(records) if len(place) > SHORT_MAX else records[0]))
-    return rows
 
 
 def _write(descriptor: int, data: bytes, offset: int) -> None:

@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvstore.member.state.encoding.checksums import SUMS_KEY, decode_sums
+from kvstore.member.state.encoding.checksums import SUMS_KEY, decode_sums, with_all_keys
 from kvstore.member.state.encoding.records import AUTH, KEYS, LEASE_KEYS, LEASES, META, QUOTAS
 from kvstore.member.state.storage import tables
 
@@ -58,7 +58,7 @@ def stored(machine: StateMachine) -> Checkpoint:
     position, encoded_sums = tables.load_applied(reader), reader.get(META, SUMS_KEY)
     checksum = ""
     if encoded_sums is not None:
-        sums, _ = decode_sums(encoded_sums)
+        sums = with_all_keys(decode_sums(encoded_sums)[0])
         text = " ".join(str(sums[number] if number < len(sums) else 0) for number in _TABLES)
         checksum = hashlib.sha256(text.encode()).hexdigest()[:16]
     return Checkpoint(

@@ -10,8 +10,10 @@ from hypothesis import strategies as st
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.authpb_pb2 import Permission
 
-KEYS = (b"a", b"b", b"ba", b"b\0", b"c", b"\0", b"\xff", b"a" * 600)
-ENDS = (b"", b"", b"\0", b"b", b"c", b"bb", b"\xff\xff", b"a", b"b\0")
+LONG_KEYS = (b"a" * 600, b"a" * 600 + b"b", b"a" * 978, b"a" * 1000)
+"""Keys with a common prefix that is too long for an LMDB key. 978 bytes are the end of a part in their tree."""
+KEYS = (b"a", b"b", b"ba", b"b\0", b"c", b"\0", b"\xff", *LONG_KEYS)
+ENDS = (b"", b"", b"\0", b"b", b"c", b"bb", b"\xff\xff", b"a", b"b\0", b"a" * 979)
 VALUES = (b"", b"0", b"1", b"value", b"\xff\0", b"v" * 5000)
 LEASES = (*[0] * 9, 101, 102, 103, -7)
 SMALL_NUMBERS = st.integers(-2, 4)

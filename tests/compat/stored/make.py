@@ -44,6 +44,7 @@ FLAGS = (
 ENDPOINT = CLIENT.removeprefix("http://")
 COMPACTED = 44  # the revision at which populate() compacts
 INSTANCE = b"/kvstore/services/web/127.0.0.1:9000"
+LONG_PREFIX = b"deep/".ljust(600, b"d")
 
 
 def served(calls):
@@ -85,6 +86,9 @@ def main(source, target):
         start()
         calls = Calls(ENDPOINT)
         populate(calls)
+        for end in (b"", b"0", b"1", b"2", b"d" * 378, b"d" * 379, b"d" * 1_000):
+            calls.put(LONG_PREFIX + end, b"long", 7)
+        calls.delete(LONG_PREFIX + b"1")
         subprocess.run([*kvctl, "quota", "set", "k", "--keys", "1000"], cwd=source, check=True)
         announce = [*kvctl, "announce", "web", "--address=127.0.0.1:9000", "--check=none"]
         announcer = subprocess.Popen([*announce, "--ttl=24h", "--grace=24h"], cwd=source)
@@ -101,6 +105,8 @@ def main(source, target):
         for number in range(20):
             calls.put(b"late%d" % (number % 7), b"%d" % number, 7)
         calls.delete(b"late3")
+        calls.put(LONG_PREFIX + b"late", b"long")
+        calls.delete(LONG_PREFIX + b"2")
         expected["killed"] = served(calls)
         member.kill()
         calls.close()

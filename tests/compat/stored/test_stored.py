@@ -7,7 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.stored.make import PEER, served
+from kvstore.member.state.encoding.long_keys import TREE_VERSION, leaf_of
+from kvstore.member.state.encoding.records import LONG_KEYS
+from kvstore.member.state.storage.snapshot import read_feature_version, read_value
+from tests.compat.stored.make import LONG_PREFIX, PEER, served
 from tests.support.etcd.snapshots import assert_passwords, output_of
 from tools.launcher.calls import Calls
 from tools.launcher.cluster import Member
@@ -15,6 +18,8 @@ from tools.launcher.ports import free_ports
 from tools.launcher.programs import KVCTL, program_path
 
 FORMATS = sorted(Path(__file__).parent.glob("format-*"))
+RESTORED_ID = {"cluster": "48276a8f75b6a87"}
+"""The cluster ID that a restore derives from its flags. A member that founds a cluster alone may vary that ID."""
 
 
 @pytest.mark.slow
@@ -27,7 +32,7 @@ def test_stored_data_is_read_completely(stored, tmp_path):
         assert served_from(tmp_path / kind / "data") == expected[kind]
     snapshot = tmp_path / "snapshot.db"
     snapshot.write_bytes(lzma.decompress((stored / "snapshot.db.xz").read_bytes()))
-    assert served_from(restored(snapshot)) == expected["stopped"]
+    assert served_from(restored(snapshot)) == expected["stopped"] | RESTORED_ID
 
 
 @pytest.mark.slow
@@ -39,11 +44,25 @@ def test_a_stored_directory_is_saved_without_starting_a_member(stored, tmp_path)
     before = database.read_bytes()
     output_of(KVCTL, "snapshot", "save", str(snapshot), f"--data-dir={tmp_path}/data")
     assert database.read_bytes() == before
-    assert served_from(restored(snapshot)) == json.loads((stored / "held.json").read_text())["stopped"]
+    expected = json.loads((stored / "held.json").read_text())["stopped"]
+    assert served_from(restored(snapshot)) == expected | RESTORED_ID
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "has_trees"), [("format-2-buckets", False), ("format-3", True)])
+def test_stored_long_keys_end_up_in_a_tree(name, has_trees, tmp_path):
+    """Release 0.9.0 wrote format-2-buckets."""
+    with tarfile.open(Path(__file__).parent / name / "stopped.tar.xz") as tar:
+        tar.extractall(tmp_path)
+    database = str(tmp_path / "data/member/db/state.mdb")
+    assert (read_feature_version(database) == TREE_VERSION) == has_trees
+    served_from(tmp_path / "data")
+    assert read_feature_version(database) == TREE_VERSION
+    assert LONG_PREFIX in read_value(database, LONG_KEYS, leaf_of(LONG_PREFIX))
 
 
 def restored(snapshot):
-    """Restores a snapshot with its revisions and cluster ID unchanged. Returns the new data directory."""
+    """Restores a snapshot with its revisions unchanged. Returns the new data directory."""
     data_dir = snapshot.with_name("restored")
     flags = ["--name=stored", f"--initial-cluster=stored={PEER}", f"--initial-advertise-peer-urls={PEER}"]
     flags += [f"--data-dir={data_dir}", "--bump-revision=0", "--new-cluster-id=false"]

@@ -62,7 +62,7 @@ def alter(member, key, before, after):
         record = txn.get(key, db=tables[KEYS])[:-CHECK_SIZE]
         sums = load_sums(txn, tables)
         changed = {key: with_check(record.replace(before, after))}
-        sums[KEYS] += store_latest(txn, tables[KEYS], changed, {})
+        store_latest(txn, tables, changed, {}, sums)
         store_sums(txn, tables, sums)
 
 

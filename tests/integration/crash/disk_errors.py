@@ -38,6 +38,11 @@ PUTS = 12
 START_LIMIT_S, STOP_LIMIT_S = 60.0, 5.0
 
 
+def key_of(number):
+    """Returns the key of a put. Every third key has a long common prefix."""
+    return (b"k" if number % 3 else b"k" * 600) + b"%d" % number
+
+
 class Trials:
     """Runs a member repeatedly, each time on an empty data directory and with one failing system call."""
 
@@ -108,7 +113,7 @@ class Trials:
     def _write(self, calls):
         with contextlib.suppress(grpc.RpcError):
             for number in range(PUTS):
-                calls.put(b"k%d" % number, b"v%d" % number * 50, timeout_s=20)
+                calls.put(key_of(number), b"v%d" % number * 50, timeout_s=20)
                 self._acknowledged += 1
                 if number == PUTS // 2:
                     calls.compact(3)  # also writes the changes to the database
@@ -125,7 +130,7 @@ class Trials:
     def _read(self, calls):
         """Returns the number of consecutive puts, starting with the first, that the member has."""
         for number in range(PUTS):
-            kvs = calls.range(b"k%d" % number, timeout_s=20).kvs
+            kvs = calls.range(key_of(number), timeout_s=20).kvs
             if not kvs or kvs[0].value != b"v%d" % number * 50:
                 return number
         return PUTS

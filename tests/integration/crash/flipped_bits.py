@@ -39,6 +39,9 @@ from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
 from tools.launcher.waiting import POLL_INTERVAL_S, wait_for
 
 VALUES = {b"k%03d" % number: b"value %d " % number * (number % 40 + 1) for number in range(150)}
+VALUES |= {
+    b"k" * size + b"%02d" % number: b"long %d" % number for size in (600, 1_000) for number in range(10)
+}
 KINDS = ("database", "log", "snapshot")
 CORRUPT_LOG_MESSAGES = (
     ("write-ahead log is corrupt", "replace this member"),

@@ -29,7 +29,11 @@ from tests.unit.state.harness import MAP_BYTES, Replica, read_page, scan
 PAGE_BYTES = 4096
 PAGE_KINDS = {0x01: "branch page", 0x02: "leaf page", 0x04: "overflow page", 0x08: "meta page"}
 KEYS = [b"k%04d" % (2 * number) for number in range(600)]
-MISSING_KEYS = [b"k%04d" % (2 * number + 1) for number in range(0, 600, 3)]
+KEYS += [b"k" * size + b"%02d" % (2 * number) for size in (600, 1_000) for number in range(15)]
+MISSING_KEYS = [b"k%04d" % (2 * number + 1) for number in range(0, 600, 3)] + [
+    b"k" * 600 + b"07",
+    b"k" * 1_000 + b"07",
+]
 LATE_FRACTION_MAX = 0.01
 """The maximum fraction of flips with the outcome "late": a read is wrong, but the next check detects the flip. The
 measured fraction in LMDB's structure is 0.002."""
@@ -77,7 +81,9 @@ def kind_of(page, offset):
 def structure_offsets(data):
     """Yields the offsets of all bytes that LMDB uses to find entries: page headers, node headers and keys."""
     for page in range(2 * PAGE_BYTES, len(data), PAGE_BYTES):
-        if int.from_bytes(data[page + 10 : page + 12], "little") & 3:
+        # A page that continues a large value has no header, so it does not begin with its own number.
+        has_header = int.from_bytes(data[page : page + 8], "little") == page // PAGE_BYTES
+        if has_header and int.from_bytes(data[page + 10 : page + 12], "little") & 3:
             header_end = int.from_bytes(data[page + 12 : page + 14], "little")
             yield from range(page, page + header_end)
             for at in range(page + 16, page + header_end, 2):

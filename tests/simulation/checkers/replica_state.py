@@ -1,9 +1,9 @@
 """The replicated state of a member in a form that can be compared: members that applied the same entries must have
 the same state (kvstore/member/state/DESIGN.md, invariant 6).
 
-Two things may differ between members, and are omitted: how much of the compacted history has been removed, and the
-links inside records. Only the newest entries of the audit log are compared, because each member divides that log into
-different segments.
+Three things may differ between members, and are omitted: how much of the compacted history has been removed, the
+links inside records, and the data format. Only the newest entries of the audit log are compared, because each member
+divides that log into different segments.
 """
 
 import hashlib
@@ -26,12 +26,10 @@ from kvstore.member.state.encoding.records import (
     QUOTAS,
     TABLES,
     bound,
-    is_bucket,
-    records_in,
 )
 from kvstore.member.state.storage.process import open_tables
 from kvstore.member.state.storage.tables import BATCHES_PREFIX, CONF_KEY, FENCE_PREFIX, REMOVED_PREFIX
-from tests.unit.state.harness import scan
+from tests.unit.state.harness import newest_entries, scan
 
 CHANGES_COMPARED = 20
 StateRecords = list[tuple[str, bytes]]
@@ -84,7 +82,12 @@ def database_state(machine):
     records, tables = [], open_tables(env, create=False)
     with env.begin() as transaction:
         for number, name in enumerate(TABLES[:BODIES]):
-            for key, value in whole_entries(transaction, tables, number):
+            entries = (
+                newest_entries(transaction, tables)
+                if number == KEYS
+                else whole_entries(transaction, tables, number)
+            )
+            for key, value in entries:
                 line = _comparable_record(number, key, value)
                 if line is not None:
                     records.append((name.decode(), line))
@@ -95,8 +98,7 @@ def _comparable_record(table, key, value):
     if table == HISTORY:
         return key + value[FLAGS_AT - 12 :]
     if table == KEYS:
-        records = records_in(value) if is_bucket(key) else [value]
-        return key + b"".join(record[:12] + record[FLAGS_AT:-CHECK_SIZE] for record in records)
+        return key + value[:12] + value[FLAGS_AT:-CHECK_SIZE]
     if table == META:
         kept = (BATCHES_PREFIX, FENCE_PREFIX, REMOVED_PREFIX, CONF_KEY)
         return key + value if key.startswith(kept) else None

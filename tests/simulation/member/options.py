@@ -62,6 +62,7 @@ class Options:
     quotas: bool = False  # one client sets and removes quotas
     # Whether one client runs many watches, writes in bursts, and resumes the watches together.
     has_fleet: bool = False
+    long_keys: bool = False  # some keys have a common prefix that is too long for an LMDB key
     checkpoint_step_s: float = 2.0  # the interval between lease checkpoints
     step_items: int = 1_000  # the keys, commands or records that a member processes in one step
     direct_writes: bool = False  # small log writes bypass the writer's queue
@@ -88,6 +89,7 @@ class Options:
             slow_disk_rate=max(drawn_options.slow_disk_rate, 0.7 * hands_over_often),
             slow_disk_s=3.0 if hands_over_often else 1.0,
             quotas=digits % 4 == 0,
+            long_keys=digits % 11 < 3,
             has_fleet=digits % 7 < 2,
             checkpoint_step_s=0.1 if digits % 3 == 0 else 2.0,
             step_items=(1, 3, 1_000)[digits // 240 % 3],

@@ -418,7 +418,7 @@ class RepairSchedule:
             if kind == "wrong value":
                 sums, value = load_sums(txn, tables), wrong_value or b"no %d" % len(self.wrong)
                 changed = {KEY: with_check(stored[:-CHECK_SIZE].replace(GOOD, value))}
-                sums[KEYS] += store_latest(txn, tables[KEYS], changed, {})
+                store_latest(txn, tables, changed, {}, sums)
                 store_sums(txn, tables, sums)
                 self.wrong.add(member)
                 return

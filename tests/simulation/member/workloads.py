@@ -8,6 +8,13 @@ from tests.simulation.member.session import Session
 from tests.simulation.member.streams import KeepAliveClient, WatchClient
 
 KEYS = [b"/a/%d" % number for number in range(6)] + [b"/b/%d" % number for number in range(6)] + [b"/c"]
+WITH_LONG_KEYS = [
+    *KEYS[:3],
+    *(b"/a/3".ljust(600, b"x") + end for end in (b"", b"0", b"1")),
+    *KEYS[6:9],
+    *(b"/b/3".ljust(978, b"x") + end for end in (b"", b"0", b"1")),  # around the end of a part in a tree
+    b"/c".ljust(600, b"x"),
+]
 PREFIXES = [(b"/a/", b"/a0"), (b"/b/", b"/b0"), (b"/", b"0"), (b"\0", b"\0"), (b"/a/2", b"/b/3")]
 QUOTA_PREFIXES = [b"/a/", b"/b/", b"/", b"/a/1", b"/lease/"]
 FLEET_HOSTS, BURST_PUTS_MAX = 10, 12
@@ -24,8 +31,11 @@ SORT_TARGETS = (
 class WorkloadSession(Session):
     """A session with one method for each workload. Options.workloads has their names."""
 
+    def all_keys(self):
+        return WITH_LONG_KEYS if self.clients.options.long_keys else KEYS
+
     def key(self):
-        return self.random.choice(KEYS)
+        return self.random.choice(self.all_keys())
 
     def put(self):
         random, clients = self.random, self.clients
@@ -251,7 +261,7 @@ class WorkloadSession(Session):
             setattr(compare, name, value)
             if random.random() < 0.2:
                 compare.key, compare.range_end = random.choice(PREFIXES)
-        keys = list(KEYS)
+        keys = list(self.all_keys())
         random.shuffle(keys)
         for branch in (request.success, request.failure):
             for _ in range(random.randint(0, 3)):

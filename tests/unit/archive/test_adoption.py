@@ -16,6 +16,7 @@ from kvstore.member.commands import Kind
 from kvstore.member.state.encoding import records
 from kvstore.member.state.encoding.checksums import SUMS_KEY
 from kvstore.member.state.encoding.large_records import SPLIT_VERSION
+from kvstore.member.state.encoding.long_keys import TREE_VERSION
 from kvstore.member.state.machine import MAP_BYTES
 from kvstore.member.state.storage import file_checksum, process
 from kvstore.member.state.storage.reader import Reader
@@ -113,6 +114,20 @@ def test_split_records_stay_readable(world):
     cluster.settle()
     _, machine = restore_file(Moment(world.archive()), world.path())
     assert machine.feature_version == SPLIT_VERSION and state_of(machine) == cluster.states[cluster.index]
+    machine.abandon()
+
+
+@pytest.mark.parametrize("is_in_base", [False, True])
+def test_long_keys_with_a_common_prefix_stay_readable(world, is_in_base):
+    cluster = world.start()
+    if not is_in_base:
+        cluster.settle()
+    for number in range(5):
+        cluster.write((Kind.PUT, pb.PutRequest(key=b"k" * 600 + b"%d" % number, value=b"v")))
+    cluster.machine.flush()
+    cluster.settle()
+    _, machine = restore_file(Moment(world.archive()), world.path())
+    assert machine.feature_version == TREE_VERSION and state_of(machine) == cluster.states[cluster.index]
     machine.abandon()
 
 

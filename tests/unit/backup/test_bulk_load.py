@@ -13,13 +13,14 @@ from kvstore.backup.restore import RestoreFailed, restore
 from kvstore.etcd_db import schema
 from kvstore.etcd_db.pages import BRANCH, HEADER, PAGE_BYTES
 from kvstore.member.state.encoding.large_records import whole_entries
-from kvstore.member.state.encoding.records import CHECKS, HISTORY, KEYS, LEASE_KEYS, SHORT_MAX
+from kvstore.member.state.encoding.long_keys import TREE_VERSION
+from kvstore.member.state.encoding.records import CHECKS, HISTORY, LEASE_KEYS, SHORT_MAX
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.process import open_environment, open_tables
 from kvstore.pb.mvccpb_pb2 import KeyValue
 from tests.support.depth import scaled
 from tests.unit.backup.round_trip import UNCHANGED, etcd_file, export, restore_file, settings_for, version
-from tests.unit.state.harness import MAP_BYTES, Replica, hash_kv
+from tests.unit.state.harness import MAP_BYTES, Replica, hash_kv, newest_entries
 
 LEASES = (1, 0x30, 1 << 62)
 
@@ -47,6 +48,8 @@ def write_history(replica, rng):
     keys = [rng.randbytes(rng.choice((1, 2, 9, 127, 128))) for _ in range(150)]
     for stem in (b"l" * (SHORT_MAX - 1), b"m" * (SHORT_MAX - 1)):
         keys += [stem + end for end in (b"", b"\0", b"\0\0", b"\0a", b"a", b"a\0", b"ab", b"a" * 3000)]
+    keys += [b"n" * size + b"%d" % number for size in (600, 2_500) for number in range(30)]
+    keys.append(b"o" * 600)
     for lease in LEASES:
         replica.grant(lease)
     for _ in range(700):
@@ -65,9 +68,10 @@ def rows(directory):
     with env:
         tables = open_tables(env, create=False)
         with env.begin() as txn:
-            entries = [
-                list(whole_entries(txn, tables, number)) for number in (HISTORY, CHECKS, KEYS, LEASE_KEYS)
-            ]
+            history, checks, attachments = (
+                list(whole_entries(txn, tables, number)) for number in (HISTORY, CHECKS, LEASE_KEYS)
+            )
+            entries = [history, checks, list(newest_entries(txn, tables)), attachments]
         open_tables(env, create=True)
     return entries
 
@@ -88,6 +92,9 @@ def assert_same_after_restore(tmp_path, seed):
     assert (result.loaded.versions, result.loaded.attached) == (len(tables[0]), len(tables[3]))
     restored = Replica(str(tmp_path / "to" / "member" / "db"))
     assert (hash_kv(restored.machine), result.loaded.keys) == expected
+    assert restored.machine.feature_version == TREE_VERSION
+    assert len(restored.values()) == result.loaded.keys
+    assert not restored.machine.storage.reader.long_keys.has_read_shared_bucket
     restored.machine.abandon()
     fractions = [done / total for step, done, total in progress_reports if step == "load"]
     assert fractions == sorted(fractions)
@@ -103,6 +110,15 @@ def test_generated_history_in_one_process(tmp_path, monkeypatch, seed):
 
 def test_generated_history_in_worker_processes(tmp_path, children):
     assert_same_after_restore(tmp_path, -1)
+
+
+def test_long_keys_without_a_common_prefix_need_no_feature_version(tmp_path):
+    source = etcd_file(
+        tmp_path / "x.db", version(2, b"a" * 600), version(3, b"b" * 600), version(4, b"b" * 600)
+    )
+    machine = restore_file(source, tmp_path / "to")[1]
+    assert (machine.feature_version, machine.keyspace.key_count) == (0, 2)
+    machine.abandon()
 
 
 def test_key_that_is_not_the_first_field_of_its_record_is_moved_to_the_front(tmp_path):

@@ -9,11 +9,14 @@ from dataclasses import dataclass, field
 
 from kvstore.errors import StoreError
 from kvstore.member.commands import Kind, encode_batch
-from kvstore.member.state.encoding.records import FLAGS_AT, bound
+from kvstore.member.state.encoding.large_records import whole_entries
+from kvstore.member.state.encoding.long_keys import tree_entries
+from kvstore.member.state.encoding.records import FLAGS_AT, KEYS, LONG_KEYS, bound, is_bucket, records_in
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.mvcc.kv_hash import hash_versions
 from kvstore.member.state.mvcc.read_view import ReadView
 from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.internal_pb2 import MemberRecord
 from kvstore.pb.mvccpb_pb2 import Event, KeyValue
 from kvstore.shared.scheduler import Budget, Scheduler, run_to_end
 from tests.support.closing import close_later
@@ -48,6 +51,31 @@ def scan(keyspace, start, end, revision=None):
     highest = bound(revision or keyspace.revision)
     versions = [(key, keyspace.as_of(record, highest)) for key, record in keyspace.newest_in(start, end)]
     return [(key, record) for key, record in versions if not record[FLAGS_AT]]
+
+
+def newest_entries(txn, tables):
+    """Yields (LMDB key in the table `keys`, whole record with its check) for each key, whatever the data format."""
+    for db_key, stored in whole_entries(txn, tables, KEYS):
+        if not is_bucket(db_key):
+            yield db_key, stored
+        elif stored:
+            yield from ((db_key, record) for record in records_in(stored))
+        else:
+            yield from ((db_key, record) for _, record in tree_entries(txn, tables[LONG_KEYS], db_key))
+
+
+def member_at(level):
+    """Returns the record of a member with this feature version."""
+    return MemberRecord(member=pb.Member(ID=1, name="m"), data_id=1, level=level)
+
+
+def replica_at(directory, level, **options):
+    """Returns a Replica whose cluster has one member with this feature version."""
+    replica = Replica(directory, **options)
+    replica.log.append(b"")
+    replica.machine.apply_config(1, 1, b"conf", members=[1], added=[member_at(level)])
+    replica.machine.flush()
+    return replica
 
 
 # Operations of a transaction

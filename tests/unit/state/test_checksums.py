@@ -2,7 +2,8 @@
 the database.
 
 A check is the checksum at the end of a record. A place is an LMDB key. A bucket is one LMDB entry that holds the
-records of several long keys with a common prefix.
+records of several long keys with a common prefix. storage/test_long_keys.py covers trees, which replace such buckets
+in data format 3.
 """
 
 import re
@@ -13,6 +14,7 @@ import pytest
 
 from kvstore.errors import Compacted
 from kvstore.member.state.encoding.checksums import CHECK_SIZE, SUMS_KEY, Damaged, has_check, with_check
+from kvstore.member.state.encoding.long_keys import TREE_VERSION
 from kvstore.member.state.encoding.records import (
     CHECKS,
     HISTORY,
@@ -36,7 +38,7 @@ from kvstore.member.state.storage.salvage import salvage
 from kvstore.member.state.storage.snapshot import install
 from kvstore.member.state.storage.tables import APPLIED, APPLIED_KEY, attachment, lease_db_key
 from kvstore.member.state.storage.write_buffer import WriteBuffer
-from tests.unit.state.harness import MAP_BYTES, Replica, hash_kv, read_page, scan
+from tests.unit.state.harness import MAP_BYTES, hash_kv, read_page, replica_at, scan
 
 LONG = b"k" * 600
 VALUES = {b"k%d" % number: b"value %d" % number for number in range(200)} | {LONG: b"1", LONG + b"x": b"2"}
@@ -45,7 +47,7 @@ VALUES = {b"k%d" % number: b"value %d" % number for number in range(200)} | {LON
 @pytest.fixture
 def replica(tmp_path):
     """A closed replica, with all its data in LMDB."""
-    replica = Replica(str(tmp_path))
+    replica = replica_at(tmp_path, TREE_VERSION - 1)
     replica.grant(7)
     for key, value in VALUES.items():
         replica.put(key, b"old")

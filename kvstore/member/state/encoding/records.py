@@ -17,29 +17,30 @@ Large records are stored in two parts (large_records.py).
 A tombstone's KeyValue has only the key and the revision, as in etcd's delete events.
 
 An LMDB key has at most 511 bytes. A key of up to 500 bytes is used as it is. All longer keys with the same first 500
-bytes share one LMDB entry, called a bucket, whose key is those 500 bytes and a zero byte. This preserves the order of
-keys: the key that consists of exactly these 500 bytes sorts before the bucket, and any other short key differs within
-the 500 bytes. An LMDB key of 501 bytes is always a bucket.
+bytes share one LMDB key, called their place, which is those 500 bytes and a zero byte. This preserves the order of
+keys: the key that consists of exactly these 500 bytes sorts before the place, and any other short key differs within
+the 500 bytes. An LMDB key of 501 bytes is always such a place. Its value is a bucket with the records in key order. In
+format 3, an empty bucket means that the records are in a separate table (long_keys.py).
 
     bucket := (length u32 | record) *
 """
 
 from __future__ import annotations
 
-import bisect
 import struct
 
 TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator
     from typing import Final
 
 Buffer = bytes | bytearray | memoryview
 
 HISTORY, KEYS, META, LEASES, LEASE_KEYS, MEMBERS, ALARMS, AUTH, QUOTAS, CHANGES, CHECKS, BODIES = range(12)
+LONG_KEYS = 12
 TABLES = (
     *(b"history", b"keys", b"meta", b"leases", b"lease_keys", b"members", b"alarms", b"auth", b"quotas"),
-    *(b"changes", b"checks", b"bodies"),
+    *(b"changes", b"checks", b"bodies", b"long_keys"),
 )
 """The names of the tables in LMDB. storage/tables.py describes their contents."""
 
@@ -61,7 +62,7 @@ DEPTH_AND_FLAGS = [[bytes((depth, flags)) for flags in (0, TOMBSTONE)] for depth
 _KEY_TAG: Final = 0x0A
 
 SHORT_MAX: Final = 500
-"""The length in bytes of the longest key that is not stored in a bucket."""
+"""The length in bytes of the longest key that is its own LMDB key."""
 _LENGTH = struct.Struct(">I")
 
 
@@ -140,27 +141,43 @@ def records_in(bucket: Buffer) -> Iterator[Buffer]:
         at += size
 
 
-def find(bucket: Buffer, key: bytes) -> Buffer | None:
-    for record in records_in(bucket):
-        if key_of(record) == key:
-            return record
-    return None
+def is_shared(bucket: Buffer) -> bool:
+    """Returns whether a bucket has several records."""
+    return len(bucket) > _LENGTH.size + int.from_bytes(bucket[: _LENGTH.size], "big")
 
 
-def changed(bucket: Buffer, changes: Mapping[bytes, Buffer | None]) -> bytes:
-    """Returns the bucket with the records in `changes` replaced or added. A value of None removes the key's record."""
-    records = {key_of(record): record for record in records_in(bucket)}
-    keys = list(records)
-    for key in sorted(changes):
-        record = changes[key]
-        if record is None:
-            if records.pop(key, None) is not None:
-                del keys[bisect.bisect_left(keys, key)]
+def offsets_in(bucket: Buffer) -> list[int]:
+    """Returns the offset of each record's length, followed by the size of the bucket. Raises ValueError."""
+    offsets, at, end = [0], 0, len(bucket)
+    while at + _LENGTH.size < end:
+        at += _LENGTH.size + _LENGTH.unpack_from(bucket, at)[0]
+        offsets.append(at)
+    if at != end:
+        raise ValueError(f"a bucket of {end} bytes ends inside a record")
+    return offsets
+
+
+def record_at(bucket: Buffer, offsets: list[int], index: int) -> Buffer:
+    """Returns one record of a bucket. `offsets` is the result of offsets_in()."""
+    return bucket[offsets[index] + _LENGTH.size : offsets[index + 1]]
+
+
+def index_in(
+    bucket: Buffer, offsets: list[int], key: bytes, read_key: Callable[[Buffer], bytes]
+) -> tuple[int, bool]:
+    """Returns the number of records below `key` in a bucket, and whether the next record has that key. `read_key`
+    returns the key of a record."""
+    low, high = 0, len(offsets) - 1
+    while low < high:
+        middle = (low + high) // 2
+        found = read_key(record_at(bucket, offsets, middle))
+        if found == key:
+            return middle, True
+        if found < key:
+            low = middle + 1
         else:
-            if key not in records:
-                bisect.insort(keys, key)
-            records[key] = record
-    return joined(map(records.__getitem__, keys))
+            high = middle
+    return low, False
 
 
 def joined(records: Iterable[Buffer]) -> bytes:

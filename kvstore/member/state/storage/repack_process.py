@@ -26,7 +26,16 @@ from kvstore.member.state.encoding.checksums import (
     sum_of,
 )
 from kvstore.member.state.encoding.large_records import SPLIT_VERSION, append_split, split_newest
-from kvstore.member.state.encoding.records import BODIES, CHECKS, FLAGS_AT, HISTORY, KEYS, META, POSITION_SIZE
+from kvstore.member.state.encoding.records import (
+    BODIES,
+    CHECKS,
+    FLAGS_AT,
+    HISTORY,
+    KEYS,
+    LONG_KEYS,
+    META,
+    POSITION_SIZE,
+)
 from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.member.state.storage.process import CORRUPTION_ERRORS, map_size, open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
@@ -63,8 +72,10 @@ def repack(database: str, target: str, *, sync: bool = True, omit_compacted: boo
             body_bytes = sum(
                 _append(entries[number], copy, tables, number, splits=splits) for number in range(BODIES)
             )
+            _append(reader.entries(LONG_KEYS), copy, tables, LONG_KEYS, splits=False)
         with copy.begin(write=True) as txn:
-            sums = [*load_sums(txn, tables)[:BODIES], body_bytes]
+            sums = load_sums(txn, tables)
+            sums[BODIES] = body_bytes
             sums[HISTORY] -= uncompacted.omitted_sum
             store_sums(txn, tables, sums)
         check_database(copy, tables)

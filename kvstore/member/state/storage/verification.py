@@ -26,15 +26,18 @@ from kvstore.member.state.encoding.checksums import (
     store_sums,
     sum_of,
     sum_of_keys,
+    sum_of_newest,
     with_check,
 )
 from kvstore.member.state.encoding.large_records import may_split, whole_entries
+from kvstore.member.state.encoding.long_keys import tree_entries
 from kvstore.member.state.encoding.records import (
     BATCH_RECORDS,
     BODIES,
     CHECKS,
     HISTORY,
     KEYS,
+    LONG_KEYS,
     META,
     TABLES,
     Buffer,
@@ -54,6 +57,8 @@ if TYPE_CHECKING:
 _BATCHES_PER_COMMIT = 400
 _COMMIT_BYTES_MAX = 8 << 20
 PROGRESS_EVERY_S = 1.0
+_COPIED_PAGES_MAX = 1_024
+"""If the table `keys` has more overflow pages, the check reads views instead of copies, as a bucket may be huge."""
 
 
 def check_database(env: Any, tables: list[Any], progress: Progress | None = None) -> None:
@@ -68,6 +73,8 @@ def check_database(env: Any, tables: list[Any], progress: Progress | None = None
                 raise MemoryError from None  # the copy needs a buffer and a thread
             raise Damaged(f"the database cannot be copied: {error}") from None
     with env.begin() as txn:
+        reads_views = txn.stat(tables[KEYS])["overflow_pages"] > _COPIED_PAGES_MAX
+    with env.begin(buffers=reads_views) as txn:
         try:
             actual_sums, unchecked_count, is_checks_table_complete = _sums_of_all(
                 txn, tables, env.info()["last_pgno"], progress
@@ -75,7 +82,8 @@ def check_database(env: Any, tables: list[Any], progress: Progress | None = None
         except (lmdb.BadValsizeError, IndexError, ValueError, struct.error) as error:
             raise Damaged(f"an entry has an impossible size: {error}") from None
         stored_sums = txn.get(SUMS_KEY, db=tables[META])
-        applied = txn.get(APPLIED_KEY, default=b"", db=tables[META])
+        stored_sums = None if stored_sums is None else bytes(stored_sums)
+        applied = bytes(txn.get(APPLIED_KEY, default=b"", db=tables[META]))
     if stored_sums is not None:
         actual_sums[META] -= sum_of([(SUMS_KEY, stored_sums)])
         expected_sums, applied_at_sums = decode_sums(stored_sums)
@@ -109,8 +117,8 @@ def check_database(env: Any, tables: list[Any], progress: Progress | None = None
 
 
 def check_table(txn: Any, tables: list[Any], number: int, computed: int | None = None) -> None:
-    """Raises Damaged if a table does not match its stored sum. The table must not be `keys`, `checks` or `bodies`. A
-    caller that has read the whole table passes its sum as `computed`, to avoid a second pass.
+    """Raises Damaged if a table does not match its stored sum. The table must not be `keys`, `long_keys`, `checks`
+    or `bodies`. A caller that has read the whole table passes its sum as `computed`, to avoid a second pass.
 
     Nothing is checked if 0.1.0 may have written last, because the sums are then stale."""
     if not all_records_have_checksums(txn, tables) and not may_split(txn, tables):
@@ -157,9 +165,11 @@ def _sums_of_all(
                 total, batch_unchecked = sum_of_keys(batch)
                 sums[number] += total
                 unchecked_count += batch_unchecked
+                for place in [bytes(db_key) for db_key, stored in batch if not stored and is_bucket(db_key)]:
+                    sums[LONG_KEYS] += sum_of_tree(txn, tables, place)
             elif number == BODIES:
                 sums[number] += sum([len(body) for _, body in batch])
-            elif number != CHECKS:
+            elif number not in (CHECKS, LONG_KEYS):
                 sums[number] += sum_of(batch)
             if number == HISTORY and is_complete:
                 positions = [db_key for db_key, _ in batch]
@@ -175,6 +185,17 @@ def _sums_of_all(
         if remaining:
             raise Damaged(f"{remaining} entries are missing")
     return sums, unchecked_count, is_complete and next(checks, None) is None
+
+
+def sum_of_tree(txn: Any, tables: list[Any], place: bytes) -> int:
+    """Verifies the tree whose root is at `place`, and returns what it adds to the sum of the table `long_keys`. Raises
+    Damaged."""
+    total = 0
+    for key, stored in tree_entries(txn, tables[LONG_KEYS], place):
+        if not has_check(stored):
+            raise Damaged(f"the newest version of {key!r} does not match its checksum")
+        total += sum_of_newest([(place, stored)])
+    return total
 
 
 def _rebuild_checks_table(env: Any, tables: list[Any], progress: Progress | None) -> None:

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvstore.member.state.encoding.records import POSITION_SIZE
+from kvstore.member.state.encoding.records import POSITION_SIZE, SHORT_MAX
 from kvstore.member.state.storage.tombstones import Tombstones
 from kvstore.shared.scheduler import Container
 
@@ -236,6 +236,14 @@ class WriteBuffer:
     def numbered(self, number: int) -> list[MemTable]:
         """Returns the memtables with this number, which are stored in one transaction."""
         return [memtable for memtable in self.memtables if memtable.number == number]
+
+    def has_shared_place(self) -> bool:
+        """Returns whether the active memtable has several long keys with the same first SHORT_MAX bytes."""
+        keys = self.active_memtable.latest
+        if max(map(len, keys), default=0) <= SHORT_MAX:
+            return False
+        prefixes = [key[:SHORT_MAX] for key in keys if len(key) > SHORT_MAX]
+        return len(set(prefixes)) < len(prefixes)
 
     def drop_first(self, number: int) -> list[MemTable]:
         """Removes the first memtables, which are in LMDB."""

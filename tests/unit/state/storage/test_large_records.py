@@ -23,9 +23,7 @@ from kvstore.member.state.storage.salvage import corrected, salvage
 from kvstore.member.state.storage.snapshot import install
 from kvstore.member.state.storage.tables import comparable_sums
 from kvstore.member.state.storage.verification import check_database
-from kvstore.pb.etcdserverpb_pb2 import Member
-from kvstore.pb.internal_pb2 import MemberRecord
-from tests.unit.state.harness import MAP_BYTES, Replica, hash_kv
+from tests.unit.state.harness import MAP_BYTES, hash_kv, member_at, replica_at
 
 VALUE = random.Random(0).randbytes(5_000)
 
@@ -36,20 +34,12 @@ def new_replica(tmp_path):
     replicas = []
 
     def new(level):
-        replica = Replica(tmp_path / str(len(replicas)))
-        replica.log.append(b"")
-        replica.machine.apply_config(1, 1, b"conf", members=[1], added=[member_at(level)])
-        replica.machine.flush()
-        replicas.append(replica)
-        return replica
+        replicas.append(replica_at(tmp_path / str(len(replicas)), level))
+        return replicas[-1]
 
     yield new
     for replica in replicas:
         replica.machine.abandon()
-
-
-def member_at(level):
-    return MemberRecord(member=Member(ID=1, name="m"), data_id=1, level=level)
 
 
 def body_count(replica):
