@@ -4,10 +4,13 @@ import contextlib
 import os
 from pathlib import Path
 
+from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import require_root
 from tools.launcher.waiting import wait_for
 
 ROOT = Path("/sys/fs/cgroup")
+LIMIT_BYTES = 128 << 20
+"""The limit that the manual recommends for production."""
 
 
 class MemoryGroup:
@@ -69,3 +72,23 @@ class MemoryGroup:
             with contextlib.suppress(OSError):  # The process has just exited.
                 commands.append(Path("/proc", pid, "cmdline").read_text().replace("\0", " "))
         return commands
+
+
+@contextlib.contextmanager
+def limited_cluster(size, limited=("m1", "m2", "m3")):
+    """Runs a cluster whose named members have the limit, and fails if the kernel kills one of their processes."""
+    groups = {}
+
+    def limit(member):
+        if member.name in limited:
+            group = groups[member.name] = MemoryGroup(member.name, LIMIT_BYTES)
+            member.program = (*group.launcher, *member.program)
+
+    try:
+        with running_cluster(size=size, prepare=limit) as cluster:
+            yield cluster
+    finally:
+        killed_members = [name for name, group in groups.items() if group.oom_kills]
+        for group in groups.values():
+            group.remove()
+        assert not killed_members, f"out of memory: {killed_members}"

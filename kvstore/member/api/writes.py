@@ -6,7 +6,7 @@ submit() takes a write through these steps:
 2. Do any slow preparation, such as selecting the keys of a large deletion.
 3. Check the space quota.
 4. If the write is large, wait for room in the window, which limits the large writes in flight.
-5. Check the request size.
+5. Check the request size, and the memory for leases, users and roles.
 6. If authentication is enabled, attach the user's identity.
 7. Pass the write to the Raft driver.
 """
@@ -16,20 +16,22 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore import errors
 from kvstore.member.api.guard import Call, Guard
-from kvstore.member.api.lease_memory import LeaseMemory
 from kvstore.member.api.long_calls import LongCalls
 from kvstore.member.api.rates import RateLimits
+from kvstore.member.api.resident_state import ResidentState
 from kvstore.member.api.space_alarm import SpaceAlarm
 from kvstore.member.commands import Kind
 from kvstore.member.replication.driver import Driver
+from kvstore.member.replication.large_deletions import Deletion
 from kvstore.member.replication.proposals import Done
 from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.apply.deletions import Selection
 from kvstore.member.state.auth.store import Identity
+from kvstore.member.state.deletion_cost import lease_cost
 from kvstore.member.state.machine import StateMachine
 from kvstore.shared.memory_budget import MemoryBudget
 from kvstore.shared.scheduler import Job
@@ -43,10 +45,19 @@ WINDOW_WEIGHT: Final = 384 << 10
 writes bypass the window, but queue behind those large writes in the Raft log, so this limit bounds their delay."""
 WEIGHT_MAX: Final = WINDOW_WEIGHT // 3
 """The cap on the weight of one write, so that any three writes fit into the window."""
+SMALL_DELETION_BYTES: Final = 16 << 10
+"""A deletion that takes less memory than this bypasses the window, like a few puts."""
 
-Prepare = Callable[[], Job[tuple[bytes, list[Selection]]]]
-"""Does slow work before a write is proposed. Returns the payload, and the large deletions to prepare."""
-PrepareDeletions = Callable[[list[Selection], Callable[[], None]], None]
+
+class Prepared(NamedTuple):
+    """The result of the slow work that is done before a write is proposed."""
+
+    payload: bytes
+    large_deletions: list[Selection]
+    deletion_bytes: int  # the memory that its deletions take, or 0 if there is plenty
+
+
+Prepare = Callable[[], Job[Prepared]]
 Enqueue = Callable[[int, bytes, Done, bytes], None]
 """Takes a write that has passed all checks, with the arguments of Driver.enqueue()."""
 
@@ -61,9 +72,8 @@ class WritePipeline:
         guard: Guard,
         rates: RateLimits,
         long_calls: LongCalls,
-        prepare_deletions: PrepareDeletions,
+        delete_many: Callable[[Deletion], None],
         space_alarm: SpaceAlarm,
-        lease_memory: LeaseMemory,
         request_bytes_max: int,
     ) -> None:
         self._driver = driver
@@ -71,9 +81,10 @@ class WritePipeline:
         self._guard = guard
         self._rates = rates
         self._long_calls = long_calls
-        self._prepare_deletions = prepare_deletions
+        self._delete_many = delete_many
         self._space_alarm = space_alarm
-        self._lease_memory = lease_memory
+        self._resident_state = ResidentState(machine)
+        self._small_deletions_bytes = MemoryBudget(machine.memory_bytes).small_deletions
         self._request_bytes_max = request_bytes_max
         self._waiting: OrderedDict[Hashable, deque[_LargeWrite]] = OrderedDict()
         """The large writes that wait for the window, by client."""
@@ -118,16 +129,34 @@ class WritePipeline:
     def _prepare(
         self, call: Call, kind: Kind, done: Done, cost: int, weight: int, prepare: Prepare
     ) -> Job[None]:
-        payload, deletions = yield from prepare()
-
-        def on_prepared() -> None:
-            if not call.cancelled:  # a client that gave up may have sent a newer write
-                self._admit(call, kind, payload, done, cost, weight)
-
+        payload, deletions, deletion_bytes = yield from prepare()
         if deletions:
-            self._prepare_deletions(deletions, on_prepared)
-        else:
-            on_prepared()
+            # The deletion may outlast the RPC, so its identity is determined now. It runs alone, and needs no weight.
+            identity = self._guard.identity(call) if self._machine.auth.enabled else None
+            self._delete_many(
+                Deletion(
+                    deletions,
+                    lambda finished: self._admit(call, kind, payload, finished, cost, 0, identity),
+                    lambda part, finished: self._enqueue(call, Kind.TXN, part, finished, identity, None),
+                    done,
+                )
+            )
+        elif not call.cancelled:  # a client that gave up may have sent a newer write
+            self._admit(call, kind, payload, done, cost, max(weight, self._weigh_deletion(deletion_bytes)))
+
+    def weigh_revocation(self, lease_id: int) -> int:
+        """Returns the weight of revoking a lease that is not large."""
+        lessor = self._machine.lessor
+        lease = lessor.get(lease_id)
+        if lease is None or lessor.memory_bytes <= self._resident_state.unchecked_bytes:
+            return 0
+        return self._weigh_deletion(lease_cost(lease))
+
+    def _weigh_deletion(self, cost: int) -> int:
+        """Returns a weight with which a full window of deletions takes about MemoryBudget.small_deletions."""
+        if cost < SMALL_DELETION_BYTES:
+            return 0
+        return max(LARGE_WEIGHT, cost * WINDOW_WEIGHT // self._small_deletions_bytes)
 
     def _admit(
         self,
@@ -140,10 +169,7 @@ class WritePipeline:
         identity: Identity | None = None,
         enqueue: Enqueue | None = None,
     ) -> None:
-        leases = self._lease_memory
-        if cost and self._machine.lessor.memory_bytes > leases.bytes_max and not leases.admits(kind, payload):
-            done(errors.TooManyLeases())
-        elif cost and not self._machine.space.admit(cost):
+        if cost and not self._machine.space.admit(cost):
             # Raise the alarm before responding, because a client that gets this error lists the alarms next.
             self._space_alarm.raise_if_full(partial(done, errors.NoSpace()))
         elif weight < LARGE_WEIGHT:
@@ -187,6 +213,22 @@ class WritePipeline:
         if len(payload) > self._request_bytes_max:
             done(errors.RequestTooLarge())
             return
+        if self._machine.resident_bytes + len(payload) > self._resident_state.unchecked_bytes:
+            problem = self._resident_state.problem_with(kind, payload)
+            if problem is not None:
+                done(problem)
+                return
+        self._enqueue(call, kind, payload, done, identity, enqueue)
+
+    def _enqueue(
+        self,
+        call: Call,
+        kind: Kind,
+        payload: bytes,
+        done: Done,
+        identity: Identity | None,
+        enqueue: Enqueue | None,
+    ) -> None:
         user = ""
         if self._machine.auth.enabled:
             try:

@@ -1,7 +1,10 @@
 """Makes all members prepare a large deletion before it is proposed (state/apply/deletions.py), so that applying it does
 not block other writes. To prepare a deletion, a member collects the affected keys in the background. Pure.
 
-    prepare() ─► queue ─► all members prepare ─► all are ready, or the wait times out ─► propose()
+    run() ─► queue ─► all members prepare ─► all are ready, or the wait times out ─► propose() ─► applied
+
+A deletion leaves the queue only with its outcome, so two of them never share a log entry. The state machine does not
+prepare the next one until it has the memory for it.
 
 Correctness does not depend on the responses: a member that is not ready, or does not support the request, only takes
 longer to apply the entry.
@@ -12,12 +15,15 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
-from kvstore import log
+from kvstore import errors, log
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
+from kvstore.member.replication.oversized_leases import is_oversized, next_part
+from kvstore.member.replication.proposals import Done
+from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.apply.deletions import KEPT_S, Selection
 from kvstore.pb.internal_pb2 import PrepareDeletions
 from raft import membership
@@ -25,6 +31,33 @@ from raft import membership
 POLL_S: Final = 0.002
 ROUND_TRIP_S: Final = 0.05
 """The other members get this many seconds to prepare, plus twice the time that this member took."""
+
+
+class Deletion(NamedTuple):
+    """A command that deletes many keys. Both functions must call the callback that they receive exactly once."""
+
+    selections: list[Selection]
+    propose: Callable[[Done], None]
+    propose_part: Callable[[bytes, Done], None]
+    """Proposes a transaction that deletes some keys of an oversized lease."""
+    done: Done
+
+
+class _Turn:
+    """The callback of the running deletion's commands (proposals.Done)."""
+
+    def __init__(self, deletion: Deletion, finish: Done) -> None:
+        self.deletion = deletion
+        self.has_deleted_keys = False
+        self._finish = finish
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the client has given up. A lease that has lost some keys is revoked nevertheless."""
+        return not self.has_deleted_keys and getattr(self.deletion.done, "is_abandoned", False)
+
+    def __call__(self, outcome: Outcome) -> None:
+        self._finish(outcome)
 
 
 class LargeDeletions:
@@ -42,18 +75,54 @@ class LargeDeletions:
         self._peers = peers
         self._now = now
         self._call_later = call_later
-        self._queue: deque[tuple[list[Selection], Callable[[], None]]] = deque()
-        """The queued deletions. Only the first is being prepared, because each preparation takes memory."""
+        self._queue: deque[Deletion] = deque()
+        """The deletions that have no outcome yet. Only the first is running."""
 
-    def prepare(self, selections: list[Selection], propose: Callable[[], None]) -> None:
-        """Prepares the deletions on all members, then calls propose() once, asynchronously."""
-        self._queue.append((selections, propose))
+    def run(self, deletion: Deletion) -> None:
+        """Queues a deletion, prepares it on all members and proposes it, asynchronously."""
+        self._queue.append(deletion)
         if len(self._queue) == 1:
-            self._prepare_first()
+            self._start_first()
 
-    def _prepare_first(self) -> None:
-        """Asks all members to prepare the deletions at the head of the queue."""
-        selections, _ = self._queue[0]
+    def _start_first(self) -> None:
+        self._call_later(0.0, partial(self._continue, _Turn(self._queue[0], self._finish)))
+
+    def _continue(self, turn: _Turn) -> None:
+        machine, lease_id = self._driver.machine, turn.deletion.selections[0].lease
+        if turn.is_abandoned:
+            turn(errors.RequestTimeout())
+        elif is_oversized(machine, lease_id):
+            if not turn.has_deleted_keys:
+                log.warn(
+                    "deleting the keys of a lease in several revisions, because they exceed the memory limit",
+                    lease=f"{lease_id:x}",
+                )
+            turn.has_deleted_keys = True
+            turn.deletion.propose_part(next_part(machine, lease_id), partial(self._part_deleted, turn))
+        else:
+            self._prepare(turn.deletion.selections, partial(self._propose, turn))
+
+    def _part_deleted(self, turn: _Turn, outcome: Outcome) -> None:
+        if isinstance(outcome, tuple):
+            self._call_later(0.0, partial(self._continue, turn))
+        else:
+            # The error may be definite, but earlier parts have taken effect.
+            turn(outcome if isinstance(outcome, errors.PermissionDenied) else errors.RequestTimeout())
+
+    def _propose(self, turn: _Turn) -> None:
+        if turn.is_abandoned:  # a client that gave up may have sent a newer write
+            turn(errors.RequestTimeout())
+        else:
+            turn.deletion.propose(turn)
+
+    def _finish(self, outcome: Outcome) -> None:
+        deletion = self._queue.popleft()
+        if self._queue:
+            self._start_first()
+        log.contained(deletion.done, outcome)
+
+    def _prepare(self, selections: list[Selection], then: Callable[[], None]) -> None:
+        """Asks all members to prepare the deletions, then calls then()."""
         began = self._now()
         request = PrepareDeletions()
         for start, end, lease in selections:
@@ -65,7 +134,7 @@ class LargeDeletions:
 
         def await_others() -> None:
             deadline = began + 2 * (self._now() - began) + ROUND_TRIP_S
-            self._poll_until(lambda: not pending_peers, deadline, self._propose)
+            self._poll_until(lambda: not pending_peers, deadline, then)
 
         for peer in sorted(pending_peers):
             self._peers.request(
@@ -76,12 +145,6 @@ class LargeDeletions:
                 partial(responded, peer),
             )
         self._prepare_locally(selections, await_others)
-
-    def _propose(self) -> None:
-        _, propose = self._queue.popleft()
-        if self._queue:
-            self._prepare_first()
-        log.contained(propose)
 
     def serve(self, payload: bytes, reply: Callable[[bytes], None]) -> None:
         """Prepares the deletions that another member requests, then responds."""

@@ -155,7 +155,11 @@ class SnapshotExchange:
                     await loop.run_in_executor(None, discard, path)
                     return
                 snapshot = await loop.run_in_executor(None, machine.database.open_snapshot, path)
-                leases = await machine.scheduler.run(load_leases(snapshot.backend.reader, machine.scheduler))
+                leases, scheduler = None, machine.scheduler
+                if machine.lessor.memory_bytes <= machine.deletion_room():
+                    leases = await scheduler.run(load_leases(snapshot.backend.reader, scheduler))
+                else:  # Two sets of leases do not fit, so switch_to() loads the new ones, and blocks meanwhile.
+                    machine.lessor.clear()
                 former_leases, close_former = machine.lessor, machine.switch_to(snapshot, leases)
                 log.info("installed a snapshot", index=message.meta.index)
                 self._on_installed()

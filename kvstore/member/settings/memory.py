@@ -1,25 +1,32 @@
 """Determines how much memory this process may use: the host's memory, or the cgroup limit if that is lower. Containers
-and systemd's MemoryMax set such limits."""
+and systemd's MemoryMax and MemoryHigh set such limits."""
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 
 GROUPS = "/sys/fs/cgroup"
 _OWN = "/proc/self/cgroup"
+_MEMINFO = "/proc/meminfo"
 
 
-def available_bytes(groups: str = GROUPS, own: str = _OWN) -> int:
+def available_bytes(groups: str = GROUPS, own: str = _OWN, meminfo: str = _MEMINFO) -> int:
     """Returns the memory limit in bytes. `groups` is the mount point of the cgroups, and `own` is the file that
-    lists this process's cgroups. Tests override both paths."""
+    lists this process's cgroups. Tests override the paths."""
     host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     files = [
         *group_files("", "memory.max", groups, own),
+        *group_files(
+            "", "memory.high", groups, own
+        ),  # Above it, the kernel all but stops a process without swap.
         *group_files("memory", "memory.limit_in_bytes", groups, own),
     ]
     limits = [read_text(path).strip() for path in files]
-    return min([host_bytes, *(int(limit) for limit in limits if limit.isdecimal())])
+    # A system container, such as LXC's, hides its cgroup's limit, and shows it as the total of /proc/meminfo.
+    totals = [int(kib) << 10 for kib in re.findall(r"^MemTotal: +([1-9]\d*) kB", read_text(meminfo))]
+    return min([host_bytes, *totals, *(int(limit) for limit in limits if limit.isdecimal())])
 
 
 def anonymous_bytes(pid: int | str = "self") -> int:

@@ -37,7 +37,8 @@ from kvstore.transport.tls.reloader import CertificateReloader
 from kvstore.transport.tls.step_queue import StepQueue
 from kvstore.transport.tls.stream import STATE_BYTES, TlsStream
 from kvstore.transport.tls.verification import take_rejected_name
-from kvstore.transport.wire.client_memory import Account, ClientMemory
+from kvstore.transport.wire.accounts import Account
+from kvstore.transport.wire.client_memory import ClientMemory
 
 HANDSHAKE_TIMEOUT_S = 10.0
 HALF_OPEN_MAX = 512
@@ -166,7 +167,7 @@ class Handshake(asyncio.Protocol):
         self._has_responded = False
         self._is_lingering = False
         self._address = ""
-        self._account = Account(acceptor.memory, self)
+        self._account = Account(acceptor.memory.accounts, self)
 
     @property
     def is_computing(self) -> bool:
@@ -223,7 +224,7 @@ class Handshake(asyncio.Protocol):
         self._transport = None
         self._end()
 
-    # Memory (client_memory.Holder)
+    # Memory (accounts.Holder)
 
     def report_memory(self) -> None:
         self._account.set_resident(STATE_BYTES if self._received_bytes else 0)

@@ -1,7 +1,6 @@
 """Members under load stay within a memory limit of 128 MiB (docs/reference/limits.md). The tests require root."""
 
 import asyncio
-import contextlib
 import json
 import urllib.error
 import urllib.request
@@ -14,35 +13,14 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.control_groups import MemoryGroup
+from tests.support.control_groups import limited_cluster
 from tests.support.programs import run_kvctl
 from tests.support.transactions import Transactions
 from tests.unit.state.harness import get, nested, put
 from tools.launcher.cluster import running_cluster
 
 pytestmark = pytest.mark.deep
-LIMIT_BYTES = 128 << 20
 MB = 10**6
-
-
-@contextlib.contextmanager
-def limited_cluster(size, limited=("m1", "m2", "m3")):
-    """Runs a cluster whose named members have the limit, and fails if the kernel kills one of their processes."""
-    groups = {}
-
-    def limit(member):
-        if member.name in limited:
-            group = groups[member.name] = MemoryGroup(member.name, LIMIT_BYTES)
-            member.program = (*group.launcher, *member.program)
-
-    try:
-        with running_cluster(size=size, prepare=limit) as cluster:
-            yield cluster
-    finally:
-        killed_members = [name for name, group in groups.items() if group.oom_kills]
-        for group in groups.values():
-            group.remove()
-        assert not killed_members, f"out of memory: {killed_members}"
 
 
 def write(endpoints, writers, keys_per_writer, value_bytes):

@@ -9,7 +9,7 @@ from kvstore.guarantees.timeline import Timeline
 from kvstore.member.commands import Kind
 from kvstore.member.state.sessions import stream_number_of
 from kvstore.pb import etcdserverpb_pb2 as pb
-from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, LeaseCheckpoint, LeaseExpire
+from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, AuthorizedCommand, LeaseCheckpoint, LeaseExpire
 from kvstore.pb.quota_pb2 import QuotaRemoveRequest, QuotaSetRequest
 from kvstore.pb.readiness_pb2 import AnnounceResponse, FenceRequest
 
@@ -43,6 +43,9 @@ class ReferenceModel:
 
     def apply(self, kind, payload, term):
         """Applies one command of an entry of that term, and returns (revision, response). Raises RequestFails."""
+        if kind == Kind.AUTHORIZED:  # Authentication is never enabled, so this is a member's own command.
+            command = AuthorizedCommand.FromString(payload)
+            return self.apply(command.kind, command.payload, term)
         if kind == Kind.LEASE_EXPIRE:
             self.expire(payload, term)
             return self.timeline.revision, None

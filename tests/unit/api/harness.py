@@ -72,7 +72,7 @@ class ServiceHarness:
         ids = {"cluster_id": 0x8CC6_E2B9_1A77_0A4F, "member_id": 1}
         timing = {"now": lambda: self.now, "call_later": self._call_later}
         options = {
-            "prepare_deletions": lambda _, propose: propose(),
+            "delete_many": lambda deletion: deletion.propose(deletion.done),
             "unsent_bytes": lambda: 0,
             "space_alarm": SpaceAlarm(driver, replica.machine, auto_disarm=False),
             "expiries": lambda: (),

@@ -39,20 +39,22 @@ async def test_idle_connections_hold_no_buffers():
         for path, options in [("kv/put", {}), ("kv/put", {"compress": "gzip"}), ("missing", {})]:
             async with session.post(f"{url}/v3/{path}", data=PUT, **options) as response:
                 await response.read()
-            await until(lambda: memory.held_bytes == 0)
+            await until(lambda: memory.accounts.held_bytes == 0)
         async with session.ws_connect(f"{url}/v3/watch", autoping=False) as socket:
             await socket.send_str(WATCH)
             assert await socket.receive_json() == {"result": {}}
             for _ in range(200):
                 await socket.ping(bytes(100))
                 assert (await socket.receive()).type == aiohttp.WSMsgType.PONG
-            await until(lambda: memory.held_bytes == 0)
-    await until(lambda: not memory.accounts)
-    assert memory.resident_bytes == memory.sent_bytes == memory.reserved_bytes == 0
+            await until(lambda: memory.accounts.held_bytes == 0)
+    await until(lambda: not memory.accounts.open)
+    assert memory.accounts.resident_bytes == memory.accounts.sent_bytes == memory.accounts.reserved_bytes == 0
 
 
 async def test_the_oldest_unfinished_upload_is_closed():
-    memory = ClientMemory(1 << 20, spare_bytes=lambda: 1_095_000 - memory.held_bytes, now=time.monotonic)
+    memory = ClientMemory(
+        1 << 20, spare_bytes=lambda: 1_095_000 - memory.accounts.held_bytes, now=time.monotonic
+    )
     async with (
         http_server(METHODS, memory=memory) as server,
         contextlib.AsyncExitStack() as stack,
@@ -65,9 +67,9 @@ async def test_the_oldest_unfinished_upload_is_closed():
             clients.append((reader, writer))
             writer.write(b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 100002\r\n\r\n")
             for _ in range(20):
-                before = memory.held_bytes
+                before = memory.accounts.held_bytes
                 writer.write(b" " * 5000)
-                await until(lambda before=before: memory.held_bytes != before)
+                await until(lambda before=before: memory.accounts.held_bytes != before)
         with contextlib.suppress(ConnectionResetError):
             assert await clients[0][0].read() == b""
         reader, writer = clients[1]
@@ -124,5 +126,5 @@ async def test_a_client_that_leaves_during_a_download_is_not_an_error(caplog):
             writer.write(b"POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{}")
             await reader.readexactly(size)
             writer.transport.abort()
-        await until(lambda: not memory.accounts)
+        await until(lambda: not memory.accounts.open)
     assert "internal error" not in caplog.text

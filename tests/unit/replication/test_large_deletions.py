@@ -3,12 +3,14 @@ times out.
 """
 
 import heapq
+from functools import partial
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from kvstore.member.replication.large_deletions import LargeDeletions
+from kvstore.member.replication.large_deletions import Deletion, LargeDeletions
 from kvstore.member.state.apply.deletions import KEPT_S, Selection
 from raft import ConfState
 
@@ -34,7 +36,7 @@ class Members:
         driver = SimpleNamespace(
             member_id=member,
             node=SimpleNamespace(conf=ConfState(voters=(1, 2), learners=(3,))),
-            machine=SimpleNamespace(deletions=deletions),
+            machine=SimpleNamespace(deletions=deletions, lessor={}),
             wake=lambda: None,
         )
         return LargeDeletions(driver, self, now=lambda: self.now, call_later=self._call_later)
@@ -57,15 +59,35 @@ class Members:
 )
 def test_the_wait_for_a_slow_member_is_limited(takes_s, proposed_at):
     members, proposed = Members(*takes_s), []
-    members.first.prepare(SELECTIONS, lambda: proposed.append(members.now))
+    members.first.run(Deletion(SELECTIONS, lambda done: proposed.append(members.now), None, None))
     members.run()
     assert proposed == [pytest.approx(proposed_at, abs=0.01)]
     assert [[selection for selection, _ in calls] for calls in members.prepared.values()] == [SELECTIONS] * 3
 
 
-def test_deletions_are_prepared_one_at_a_time():
-    members, proposed = Members(1, 1, 1), []
+def test_a_deletion_starts_when_the_previous_one_has_its_outcome():
+    members, outcomes = Members(1, 1, 1), []
+
+    def propose(done):
+        members._call_later(10, lambda: done(round(members.now)))
+
     for selection in SELECTIONS:
-        members.first.prepare([selection], lambda: proposed.append(round(members.now)))
+        members.first.run(Deletion([selection], propose, None, outcomes.append))
     members.run()
-    assert proposed == [1, 2, 3]
+    assert outcomes == [11, 22, 33]
+
+
+@pytest.mark.parametrize("given_up_at", [0.5, 1.5], ids=["in the queue", "during its preparation"])
+def test_an_abandoned_deletion_is_not_proposed_and_blocks_no_other(given_up_at):
+    members, proposed = Members(1, 1, 1), []
+    callbacks = [Mock(is_abandoned=False) for _ in SELECTIONS]
+
+    def propose(selection, done):
+        proposed.append(selection)
+        done((1, b""))
+
+    for selection, callback in zip(SELECTIONS, callbacks):
+        members.first.run(Deletion([selection], partial(propose, selection), None, callback))
+    members._call_later(given_up_at, lambda: setattr(callbacks[1], "is_abandoned", True))
+    members.run()
+    assert proposed == [SELECTIONS[0], SELECTIONS[2]]

@@ -20,6 +20,13 @@ HOST_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         ("0::/a", {"a/memory.max": "max"}, HOST_BYTES),
         ("5:cpu:/", {"memory/memory.limit_in_bytes": "1"}, HOST_BYTES),
         ("", {}, HOST_BYTES),
+        ("0::/a", {"a/memory.max": "2000", "a/memory.high": "1000", "memory.high": "max"}, 1000),
+        (
+            "0::/",
+            {"memory.max": "max", "meminfo": "MemTotal:     131072 kB\nMemFree:  1 kB"},
+            128 << 20,
+        ),  # LXC
+        ("0::/", {"memory.max": "1000", "meminfo": "MemTotal:     131072 kB"}, 1000),
     ],
 )
 def test_the_lowest_limit_counts(tmp_path, proc_cgroup, limits, available):
@@ -27,4 +34,4 @@ def test_the_lowest_limit_counts(tmp_path, proc_cgroup, limits, available):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{limit}\n")
     (tmp_path / "own").write_text(f"{proc_cgroup}\n" if proc_cgroup else "")
-    assert available_bytes(str(tmp_path), str(tmp_path / "own")) == available
+    assert available_bytes(str(tmp_path), str(tmp_path / "own"), str(tmp_path / "meminfo")) == available

@@ -5,7 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.transport.wire.client_memory import SMALL_BYTES, SOCKET_BYTES, STALL_S, Account, ClientMemory
+from kvstore.transport.wire.accounts import SMALL_BYTES, SOCKET_BYTES, STALL_S, Account
+from kvstore.transport.wire.client_memory import ClientMemory
 from tests.support.fixtures.wire_protocol import sides  # noqa: F401
 from tests.unit.wire.peer import ECHO
 
@@ -20,7 +21,9 @@ class Member:
         self.free, self.now, self.timers, self.clients = free, 0.0, [], []
         self.memory = ClientMemory(
             LIMIT,
-            spare_bytes=lambda: self.free - self.memory.held_bytes - self.memory.resident_bytes,
+            spare_bytes=lambda: (
+                self.free - self.memory.accounts.held_bytes - self.memory.accounts.resident_bytes
+            ),
             now=lambda: self.now,
             call_later=lambda delay_s, callback: self.timers.append(callback),
         )
@@ -40,7 +43,10 @@ class Member:
             self.memory.wait(size, client, lambda: self.read(client, size))
 
     def advance(self, seconds):
-        self.now += seconds
+        while seconds > 0:
+            self.now += min(seconds, 0.1)
+            self.memory.tick()
+            seconds -= 0.1
         timers, self.timers = self.timers, []
         for callback in timers:
             callback()
@@ -58,7 +64,7 @@ class Client:
     def __init__(self, memory, unsent, *, resident=0, cached=0, lingers=False):
         self.unsent, self.resident, self.cached, self.lingers = unsent, resident, cached, lingers
         self.in_kernel, self.response_count = (0, 0.0), 0
-        self.account = Account(memory, self)
+        self.account = Account(memory.accounts, self)
         self.report_memory()
 
     def report_memory(self):
@@ -90,8 +96,10 @@ def test_every_client_that_reads_is_served_among_clients_that_do_not(seed):
         for client in readers:
             client.unsent -= min(client.unsent, random.randrange(1, 200_000))
         member.advance(0.1)
-        assert member.memory.held_bytes == sum(client.account.held_bytes for client in member.clients)
-        assert member.memory.held_bytes <= member.free
+        assert member.memory.accounts.held_bytes == sum(
+            client.account.held_bytes for client in member.clients
+        )
+        assert member.memory.accounts.held_bytes <= member.free
         if not member.timers:
             break
     assert all(client.response_count == 1 and not client.account.is_aborted for client in readers)
@@ -118,6 +126,41 @@ def test_the_send_queue_of_the_kernel_counts_and_shows_progress(idle_s, expected
     member.read(waiting := member.connect(), MIB)
     member.advance(10 * STALL_S)
     assert waiting.response_count == 0 and member.aborted == expected
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("where", ["response", "request", "kernel"])
+def test_only_the_time_in_which_the_member_runs_counts_as_a_stall(seed, where):
+    random, member = Random(seed), Member()
+    client = member.connect(50 * MIB if where == "response" else 0)
+    if where == "request":
+        client.report_memory = lambda: client.account.record(50 * MIB, 0, 50 * MIB)
+        client.report_memory()
+    elif where == "kernel":
+        client.send_queue = lambda: (50 * MIB, member.now)
+        client.account.wrote(50 * MIB)
+    member.read(member.connect(), MIB)
+    for _ in range(5):
+        member.now += random.uniform(0, 60)  # The process is stopped.
+        member.advance(0.1)
+    assert member.aborted == []
+    member.advance(STALL_S), member.advance(0.1)
+    assert member.aborted == [0]
+
+
+def test_a_request_does_not_stall_while_the_member_does_not_read_it():
+    member = Member()
+    client = member.connect()
+    client.report_memory = lambda: client.account.record(50 * MIB, 0, 50 * MIB)
+    client.report_memory()
+    client.account.set_reading(False)
+    member.read(member.connect(), MIB)
+    member.advance(10 * STALL_S)
+    client.account.set_reading(True)
+    member.advance(STALL_S - 0.5)
+    assert member.aborted == []
+    member.advance(1)
+    assert member.aborted == [0]
 
 
 def test_a_new_call_does_not_wait_for_a_crowd_that_never_reads():
@@ -174,7 +217,7 @@ def test_caches_are_dropped_instead_of_connections():
     member = Member()
     for _ in range(200):
         member.connect(cached=MIB)
-    assert member.aborted == [] and member.memory.resident_bytes <= member.free + MIB
+    assert member.aborted == [] and member.memory.accounts.resident_bytes <= member.free + MIB
 
 
 @pytest.mark.parametrize(
@@ -229,7 +272,12 @@ def test_a_connection_counts_its_queue_and_its_socket_until_it_closes(sides):  #
     side.receive(side.request(1, ECHO, b"x"))
     side.protocol.pause_writing()
     side.receive(side.request(3, ECHO, b"x" * 10_000))
-    assert 60_000 < memory.held_bytes < 65_000
+    assert 60_000 < memory.accounts.held_bytes < 65_000
     side.protocol.connection_lost(None)
     side.loop.run()
-    assert (memory.held_bytes, memory.sent_bytes, memory.resident_bytes, memory.accounts) == (0, 0, 0, {})
+    assert (
+        memory.accounts.held_bytes,
+        memory.accounts.sent_bytes,
+        memory.accounts.resident_bytes,
+        memory.accounts.open,
+    ) == (0, 0, 0, {})

@@ -17,8 +17,10 @@ from google.protobuf.message import DecodeError
 from kvstore import errors
 from kvstore.errors import fail, status_of
 from kvstore.member.api.context import Context, Reply
+from kvstore.member.api.writes import Prepared
 from kvstore.member.commands import Kind
 from kvstore.member.replication.lease_manager import WAITING, LeaseManager, Renewals
+from kvstore.member.replication.oversized_leases import is_oversized
 from kvstore.member.state.apply.deletions import Selection
 from kvstore.member.state.auth.authorize import may_read_keys_of
 from kvstore.member.state.auth.store import Identity
@@ -75,14 +77,20 @@ class LeaseService:
         context, keys = self._context, Selection(lease=request.ID)
         payload = request.SerializeToString()
 
-        def prepare() -> Job[tuple[bytes, list[Selection]]]:
+        def prepare() -> Job[Prepared]:
             yield from ()
-            return payload, [keys]
+            return Prepared(payload, [keys], 0)
 
-        is_large = request.ID and context.machine.deletions.is_large(keys)
-        context.writes.submit(
-            call, Kind.LEASE_REVOKE, payload, Reply(context, call), prepare=prepare if is_large else None
-        )
+        done = Reply(context, call)
+        if request.ID and context.machine.deletions.is_large(keys):
+            if is_oversized(
+                context.machine, request.ID
+            ):  # A rejected revocation must not delete some of the keys.
+                context.guard.check(call, request)
+            context.writes.submit(call, Kind.LEASE_REVOKE, payload, done, prepare=prepare)
+        else:
+            weight = context.writes.weigh_revocation(request.ID)
+            context.writes.submit(call, Kind.LEASE_REVOKE, payload, done, weight=weight)
 
     def time_to_live(self, call: UnaryCall, request: pb.LeaseTimeToLiveRequest) -> None:
         # The remaining time comes from the leader. The other fields come from this member, which must first catch up.

@@ -9,8 +9,10 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore import errors
+from kvstore.member.api.writes import Prepared
 from kvstore.member.state.apply import txn
 from kvstore.member.state.apply.deletions import Selection, selected_by
+from kvstore.member.state.deletion_cost import deletion_cost
 from kvstore.member.state.encoding.key_ranges import key_range
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.mvcc.read_view import ReadView
@@ -22,17 +24,9 @@ from kvstore.shared.scheduler import Job
 PASSES_MAX: Final = 3
 UNSCANNED_REVISIONS_MAX: Final = 100
 """If more revisions than this were written during a pass, another pass examines the changes."""
-RESERVED_BYTES: Final = 64 << 20
-"""Memory reserved for everything except the deletion."""
-BYTES_PER_DELETED_KEY: Final = 550
-"""Bytes of memory needed for each deleted key, until the deletion is stored."""
-KEY_COPIES: Final = 6
-"""The copies of a deleted key that the member and its storage process hold at the same time."""
 INLINE_BYTES_MAX: Final = 2_000
-"""The approximate size up to which LMDB stores a key-value pair inline, in a B-tree page rather than overflow pages."""
-PAGES_BYTES_MAX: Final = 512 << 20
-"""The maximum bytes of dirty pages that LMDB keeps in memory. A deletion makes LMDB copy the half-full pages that hold
-inline key-value pairs."""
+"""The approximate size up to which LMDB stores a key-value pair inline, in a B-tree page rather than overflow pages. A
+deletion makes LMDB copy the half-full pages that hold such pairs."""
 
 
 def has_ranges(request: TxnRequest) -> bool:
@@ -50,52 +44,52 @@ def has_ranges(request: TxnRequest) -> bool:
     return False
 
 
-def prepare(machine: StateMachine, request: TxnRequest, bytes_max: int) -> Job[tuple[bytes, list[Selection]]]:
+def prepare(machine: StateMachine, request: TxnRequest, bytes_max: int) -> Job[Prepared]:
     """Returns the encoded transaction and its large deletions. The transaction includes the precomputed results of its
     compares, unless they make it larger than `bytes_max`."""
-    keyspace, large = machine.keyspace, list[Selection]()
+    keyspace, large, cost = machine.keyspace, list[Selection](), 0
     for number in range(PASSES_MAX):
         pinned_revision = keyspace.revision
         with ReadView(keyspace, pinned_revision):
             path = yield from txn.decide(keyspace, request, pinned_revision, marks=True)
         if not number:
             deletions = [step for kind, step in path.operations() if kind == "request_delete_range"]
-            large = yield from large_deletions(machine, deletions)
+            large, cost = yield from large_deletions(machine, deletions)
         if keyspace.revision - pinned_revision <= UNSCANNED_REVISIONS_MAX:
             break
     if request.ByteSize() > bytes_max:
         request.DiscardUnknownFields()
-    return request.SerializeToString(), large
+    return Prepared(request.SerializeToString(), large, cost)
 
 
-def large_deletions(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[list[Selection]]:
+def large_deletions(
+    machine: StateMachine, deletions: list[DeleteRangeRequest]
+) -> Job[tuple[list[Selection], int]]:
     """Returns the deletions that are so large that members must read their keys in advance
-    (state/apply/deletions.py). Raises DeletionTooLarge."""
-    yield from _check_memory(machine, deletions)
+    (state/apply/deletions.py), and the result of _check_memory(). Raises DeletionTooLarge."""
+    cost = yield from _check_memory(machine, deletions)
+    must_run_alone = cost > MemoryBudget(machine.memory_bytes).small_deletions
     large = []
     for number, selection in enumerate(
         [selected_by(deletion) for deletion in deletions if deletion.range_end]
     ):
         if number:
             yield
-        if machine.deletions.is_large(selection):
+        if must_run_alone or machine.deletions.is_large(selection):
             large.append(selection)
-    return large
+    return large, cost
 
 
-def _check_memory(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[None]:
-    """Raises DeletionTooLarge if the deletions do not fit into memory. Skips the scan if deleting all keys would
-    fit."""
-    keyspace, available_bytes = (
-        machine.keyspace,
-        max(machine.memory_bytes - RESERVED_BYTES, machine.memory_bytes // 5),
-    )
+def _check_memory(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[int]:
+    """Returns the memory that the deletions take, or 0 without a scan if deleting all keys would fit. Raises
+    DeletionTooLarge."""
+    keyspace, available_bytes = machine.keyspace, machine.deletion_room()
     reply_bytes_max, stored_bytes = MemoryBudget(machine.memory_bytes).responses, machine.space.stored_bytes
     if (
-        BYTES_PER_DELETED_KEY * keyspace.key_count + KEY_COPIES * stored_bytes <= available_bytes
+        deletion_cost(keyspace.key_count, stored_bytes, 0) <= available_bytes
         and stored_bytes <= reply_bytes_max
     ):
-        return
+        return 0
     keys = key_bytes = page_bytes = reply_bytes = 0
     with ReadView(keyspace, keyspace.revision) as view:
         for deletion in [candidate for candidate in deletions if candidate.range_end]:
@@ -108,10 +102,9 @@ def _check_memory(machine: StateMachine, deletions: list[DeleteRangeRequest]) ->
                 key_bytes += sum([len(KeyValue.FromString(bytes(kv)).key) for kv in pairs if kv[1] > 127])
                 page_bytes += 2 * sum([size for size in sizes if size <= INLINE_BYTES_MAX])
                 reply_bytes += sum(sizes) if deletion.prev_kv else 0
-                needed = (
-                    BYTES_PER_DELETED_KEY * keys + KEY_COPIES * key_bytes + min(page_bytes, PAGES_BYTES_MAX)
-                )
+                needed = deletion_cost(keys, key_bytes, page_bytes)
                 if needed + reply_bytes > available_bytes or reply_bytes > reply_bytes_max:
                     raise errors.DeletionTooLarge(keys, machine.memory_bytes)
                 if page.has_more or keyspace.budget.should_yield():
                     yield
+    return deletion_cost(keys, key_bytes, page_bytes)

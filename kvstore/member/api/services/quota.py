@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from kvstore import errors
 from kvstore.member.api.context import Context, Reply
+from kvstore.member.api.writes import Prepared
 from kvstore.member.commands import REQUIRED_VERSIONS, Kind
-from kvstore.member.state.apply.deletions import Selection
 from kvstore.member.state.apply.quota_commands import check_prefix, count
 from kvstore.member.state.encoding.key_ranges import prefix_range
 from kvstore.pb import quota_pb2 as pb
@@ -38,11 +38,11 @@ class QuotaService:
             context.guard.check_root(call)
         request.DiscardUnknownFields()  # a client must not supply the precomputed count
 
-        def prepare() -> Job[tuple[bytes, list[Selection]]]:
+        def prepare() -> Job[Prepared]:
             payload = request.SerializeToString()
             if machine.quotas.get(request.prefix) is None:
                 payload += (yield from count(machine.keyspace, request.prefix)).SerializeToString()
-            return payload, []
+            return Prepared(payload, [], 0)
 
         context.writes.submit(call, Kind.QUOTA_SET, b"", Reply(context, call), prepare=prepare)
 

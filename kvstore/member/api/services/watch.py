@@ -27,7 +27,7 @@ from kvstore.member.state.watch.watcher import Watcher
 from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.rpc import RESUME_POINT_ID, WANTS_RESUME_POINTS, Methods, Status, StreamCall, StreamMethod
 from kvstore.shared.meters import WatchMeter
-from kvstore.transport.wire.client_memory import SMALL_BYTES
+from kvstore.transport.wire.accounts import SMALL_BYTES
 
 BUFFER_BYTES_MAX: Final = 4 << 20
 WATCHES_PER_STREAM_MAX: Final = 100_000
@@ -438,7 +438,7 @@ class WatchStream:
     def _close(self) -> None:
         self.service.closed(self._number)
         watches, self.watches = list(self.watches.values()), {}
-        if self._context.client_memory.is_checking:
+        if self._context.client_memory.accounts.is_checking:
             # Other clients could add watches faster than a job drops them.
             for watch in watches:
                 self._drop(watch)

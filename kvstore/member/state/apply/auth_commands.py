@@ -251,8 +251,13 @@ class AuthCommands:
         auth.forget_accesses()
 
     def _store_user(self, name: str) -> None:
-        record = self._auth.users.get(name)
-        content = None if record is None else record.SerializeToString()
+        """Stores a user, and replaces the message in memory with a copy. Protobuf frees the former contents of a
+        field only together with the whole message."""
+        record, content = self._auth.users.get(name), None
+        if record is not None:
+            content = record.SerializeToString()
+            self._auth.users[name] = UserRecord.FromString(content)
+        self._auth.count_memory(user_place(name), content)
         self._write_buffer.active_memtable.operations[AUTH, user_place(name)] = content
 
     def _user_changed(self, name: str, *, may_restrict: bool = True) -> bytes:
@@ -262,9 +267,12 @@ class AuthCommands:
         return b""
 
     def _role_changed(self, name: str, *, may_restrict: bool = True) -> bytes:
-        """Stores a changed role, and returns the empty response body."""
-        role = self._auth.roles.get(name)
-        content = None if role is None else role.SerializeToString()
+        """Stores a changed role as _store_user() stores a user, and returns the empty response body."""
+        role, content = self._auth.roles.get(name), None
+        if role is not None:
+            content = role.SerializeToString()
+            self._auth.roles[name] = Role.FromString(content)
+        self._auth.count_memory(role_place(name), content, 0 if role is None else len(role.keyPermission))
         self._write_buffer.active_memtable.operations[AUTH, role_place(name)] = content
         self._advance_revision(may_restrict=may_restrict)
         return b""

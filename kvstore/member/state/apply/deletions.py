@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
+from kvstore.member.state.deletion_cost import lease_cost, scattered_cost
 from kvstore.member.state.encoding.key_ranges import Bounds, key_range, overlap
 from kvstore.member.state.lessor import Lessor, keys_in_order
 from kvstore.member.state.mvcc.keyspace import Deleted, Keyspace
@@ -120,7 +121,7 @@ class Deletions:
         self, keyspace: Keyspace, lessor: Lessor, on_deleted: Callable[[Deleted], None], bytes_max: int
     ) -> None:
         """`on_deleted` is called once per large deletion; Keyspace.listener is not called for its keys. `bytes_max`
-        limits the total memory of all prepared deletions."""
+        is the memory that deletions may take together. A deletion that takes more runs alone."""
         self._keyspace = keyspace
         self._lessor = lessor
         self._on_deleted = on_deleted
@@ -130,7 +131,7 @@ class Deletions:
         """True if step() has nothing to do."""
 
     def is_large(self, selection: Selection) -> bool:
-        """Whether a deletion takes more than about eight steps, and so is worth preparing."""
+        """Whether a deletion takes more than about eight steps, and so is worth preparing, or must run alone."""
         keyspace = self._keyspace
         step_limits = Bounds(keyspace.budget.bulk_items, 8 * keyspace.budget.bytes_max)
         if not selection.lease:
@@ -138,6 +139,7 @@ class Deletions:
         lease = self._lessor.get(selection.lease)
         return lease is not None and (
             len(lease.keys) > step_limits.keys_max
+            or lease_cost(lease) > self._bytes_max
             or keyspace.estimated_bytes(lease.keys) > step_limits.bytes_max
         )
 
@@ -168,19 +170,26 @@ class Deletions:
             elif now > preparation.kept_until:
                 self._drop(selection)
         unfinished = [preparation for preparation in self._preparations.values() if not preparation.is_done]
+        if self._is_storing_too_much():
+            unfinished = []
         if unfinished:
             # Prefer a preparation that is not ready. Under constant writes, a ready preparation always has a few keys
             # to recheck, and would starve the others.
             next(
                 (preparation for preparation in unfinished if not preparation.is_ready), unfinished[0]
             ).step()
-            if (
+            if len(self._preparations) > 1 and (
                 sum([preparation.tombstones.memory_bytes for preparation in self._preparations.values()])
                 > self._bytes_max
             ):
                 self._drop(next(reversed(self._preparations)))
         self.is_idle = not self._preparations
         return bool(unfinished)
+
+    def _is_storing_too_much(self) -> bool:
+        """Returns whether earlier deletions take so much memory that preparations must wait until they are stored."""
+        unstored = self._keyspace.write_buffer.unstored_deletions()
+        return sum([scattered_cost(one.count, one.key_bytes) for one in unstored]) > self._bytes_max
 
     def _written(self, key: bytes) -> None:
         for preparation in self._preparations.values():

@@ -53,6 +53,9 @@ class MemberCommands:
         return b""
 
     def _store(self, record: MemberRecord) -> None:
+        """Stores a record, and replaces the message in memory with a copy. Protobuf frees the former contents of a
+        field only together with the whole message."""
         self._write_buffer.is_urgent = True
-        operations = self._write_buffer.active_memtable.operations
-        operations[MEMBERS, ID.pack(record.member.ID)] = record.SerializeToString()
+        content = record.SerializeToString()
+        self._write_buffer.active_memtable.operations[MEMBERS, ID.pack(record.member.ID)] = content
+        self._members[record.member.ID] = MemberRecord.FromString(content)

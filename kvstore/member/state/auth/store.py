@@ -8,6 +8,7 @@ user never invalidates the tokens of another.
 from __future__ import annotations
 
 import struct
+import sys
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -23,6 +24,12 @@ STATE_KEY: Final = b"state"
 STATE: Final = struct.Struct(">BQQ")  # enabled, revision, min_valid_revision
 _USER, _ROLE = b"u", b"r"  # prefixes of LMDB keys
 _SHORT_MAX = 480  # a name with more bytes is hashed to fit into an LMDB key
+RECORD_BYTES: Final = 1000
+"""The memory of a user or a role, without its contents."""
+RECORD_COPIES: Final = 6
+"""The copies of an encoded user or role that exist while a change of it is stored."""
+PERMISSION_BYTES: Final = 160
+"""The memory of a permission, without its keys."""
 
 
 class Identity(NamedTuple):
@@ -35,7 +42,7 @@ class Identity(NamedTuple):
 class Access:
     """The permissions of one user, from all roles together."""
 
-    __slots__ = ("is_root", "reads", "roles", "user", "writes")
+    __slots__ = ("is_root", "memory_bytes", "reads", "roles", "user", "writes")
 
     def __init__(self, user: str, role_names: Iterable[str], roles: dict[str, Role]) -> None:
         self.user = user
@@ -43,9 +50,11 @@ class Access:
         self.is_root = ROOT in self.roles
         reads: list[KeyRange] = []
         writes: list[KeyRange] = []
+        self.memory_bytes = RECORD_BYTES
         for name in sorted(name for name in self.roles if name in roles):
             for permission in roles[name].keyPermission:
                 keys = key_range(permission.key, permission.range_end)
+                self.memory_bytes += PERMISSION_BYTES + len(keys[0]) + len(keys[1] or b"")
                 if permission.permType in (Permission.READ, Permission.READWRITE):
                     reads.append(keys)
                 if permission.permType in (Permission.WRITE, Permission.READWRITE):
@@ -63,7 +72,7 @@ class Access:
 class AuthStore:
     """Holds the users, roles and simple tokens, and caches each user's merged permissions."""
 
-    def __init__(self) -> None:
+    def __init__(self, cache_bytes_max: int = sys.maxsize) -> None:
         self.enabled = False
         self.revision = 1
         self.min_valid_revision = 0
@@ -76,7 +85,10 @@ class AuthStore:
         self.changed = False
         """Set by every change that may restrict a client, so that open streams are checked again. StateMachine.turn()
         resets the flag."""
+        self.memory_bytes = 0  # an estimate for all users and roles
+        self._record_bytes: dict[bytes, int] = {}  # the parts of memory_bytes, by LMDB key
         self._accesses: dict[str, Access] = {}
+        self._cache_bytes_max = self._cache_bytes_left = cache_bytes_max
 
     def load(self, store: Tables) -> None:
         """Reads the stored state, at start and after a snapshot was installed."""
@@ -84,15 +96,27 @@ class AuthStore:
         enabled, self.revision, self.min_valid_revision = (0, 1, 0) if state is None else STATE.unpack(state)
         self.users.clear()
         self.roles.clear()
+        self._record_bytes.clear()
+        self.memory_bytes = 0
         for db_key, value in store.table(AUTH):
             if db_key.startswith(_USER):
                 record = UserRecord.FromString(value)
                 self.users[record.user.name.decode()] = record
+                self.count_memory(db_key, value)
             elif db_key.startswith(_ROLE):
                 role = Role.FromString(value)
                 self.roles[role.name.decode()] = role
+                self.count_memory(db_key, value, len(role.keyPermission))
         self.enabled = bool(enabled)
         self.forget_accesses()
+
+    def count_memory(self, db_key: bytes, encoded: bytes | None, permission_count: int = 0) -> None:
+        """Updates `memory_bytes` for a user or role that was stored, or that was deleted if `encoded` is None."""
+        self.memory_bytes -= self._record_bytes.pop(db_key, 0)
+        if encoded is not None:
+            size = RECORD_BYTES + RECORD_COPIES * len(encoded) + PERMISSION_BYTES * permission_count
+            self._record_bytes[db_key] = size
+            self.memory_bytes += size
 
     def access(self, user: str) -> Access | None:
         """Returns the user's permissions, or None if there is no such user."""
@@ -101,13 +125,20 @@ class AuthStore:
             record = self.users.get(user)
             if record is None:
                 return None
+            if self._cache_bytes_left < 0:  # Each user has a copy of the permissions of a shared role.
+                self._clear_cache()
             access = self._accesses[user] = Access(user, record.user.roles, self.roles)
+            self._cache_bytes_left -= access.memory_bytes
         return access
 
     def forget_accesses(self) -> None:
         """Clears the cache of merged permissions, and sets `changed`."""
-        self._accesses.clear()
+        self._clear_cache()
         self.changed = True
+
+    def _clear_cache(self) -> None:
+        self._accesses.clear()
+        self._cache_bytes_left = self._cache_bytes_max
 
     def holds(self, identity: Identity) -> bool:
         """Whether the identity is still valid."""

@@ -272,7 +272,7 @@ class WriteBuffer:
         """Yields (key, newest record) in key order. The iterator is valid until the next write. It is lazy, so that
         reading the start of a long range does not visit the remainder."""
         sources = [keys for memtable in self.memtables if (keys := memtable.keys(start, end)) is not None]
-        sources += [tombstones.keys(start, end) for tombstones in self._tombstones()]
+        sources += [tombstones.keys(start, end) for tombstones in self.unstored_deletions()]
         sorted_keys: Iterable[bytes] = sources[0] if len(sources) == 1 else heapq.merge(*sources)
         previous_key = None
         for key in sorted_keys:
@@ -301,17 +301,17 @@ class WriteBuffer:
                 for at in range(bisect.bisect_left(records, position), len(records)):
                     yield records[at]
 
-    def _tombstones(self) -> list[Tombstones]:
+    def unstored_deletions(self) -> list[Tombstones]:
         return [memtable.tombstones for memtable in self.memtables if memtable.tombstones is not None]
 
     @property
     def record_count(self) -> int:
-        deleted = sum([tombstones.count for tombstones in self._tombstones()])
+        deleted = sum([tombstones.count for tombstones in self.unstored_deletions()])
         return deleted + sum([len(memtable.records) for memtable in self.memtables])
 
     @property
     def record_bytes(self) -> int:
-        deleted = sum([tombstones.record_bytes for tombstones in self._tombstones()])
+        deleted = sum([tombstones.record_bytes for tombstones in self.unstored_deletions()])
         return deleted + sum([memtable.record_bytes for memtable in self.memtables])
 
     @property

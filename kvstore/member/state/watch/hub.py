@@ -62,6 +62,9 @@ class WatchHub:
         self._gathering = Gathering()
         self.behind_count = 0  # includes the parked watchers
 
+    def limit_revisions(self, revision_bytes_max: int) -> None:
+        self._context.revision_bytes_max = revision_bytes_max
+
     # Called by services
 
     def watch(

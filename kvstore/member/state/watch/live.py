@@ -41,7 +41,7 @@ class LiveEvents:
         self.deletions: deque[LargeDeletion] = deque()
         """The deletions whose events have not all been collected yet."""
         self._budget = context.budget
-        self._revision_bytes_max = context.revision_bytes_max
+        self._context = context
         self._groups_with_events: dict[Group, None] = {}  # the groups that deliver() has yet to release
 
     @property
@@ -71,7 +71,7 @@ class LiveEvents:
         for group in groups:
             deletion = self._awaited_deletion(group) if self.deletions else None
             events = group.collected if deletion is None else deletion.waiting.setdefault(group, [])
-            change.add_to(events, group, self._revision_bytes_max)
+            change.add_to(events, group, self._context.revision_bytes_max)
             if group.collected:
                 self._groups_with_events[group] = None
 
@@ -99,7 +99,7 @@ class LiveEvents:
                 for group in index.groups_of(key_of(record)):
                     if group.prev_kv and change.prev is None:
                         change.prev = deletion.replaced_by(record)
-                    change.add_to(group.collected, group, self._revision_bytes_max)
+                    change.add_to(group.collected, group, self._context.revision_bytes_max)
                     deletion.waiting.setdefault(group, [])
                 if self._budget.should_yield(1, len(change.prev or b"")):
                     return False

@@ -106,7 +106,7 @@ def test_a_mark_supplied_by_a_client_is_ignored(member):
     ],
 )
 def test_a_deletion_that_does_not_fit_into_memory_is_rejected(member, monkeypatch, path, request_of):
-    monkeypatch.setattr(long_ranges, "BYTES_PER_DELETED_KEY", 4 << 20)
+    monkeypatch.setattr(long_ranges, "deletion_cost", lambda keys, key_bytes, page_bytes: keys * (4 << 20))
     member.replica.machine.memory_bytes = 128 << 20
     status, text = run_call(member, path, request_of(b"l")).ended
     assert status == Status.INVALID_ARGUMENT
@@ -131,22 +131,21 @@ def test_a_large_deletion_is_proposed_when_it_is_prepared(member, service, path,
     member.replica.grant(7)
     member.replica.txn(pb.TxnRequest(success=[put(b"m%02d" % number, lease=7) for number in range(11)]))
     preparations = []
-    member.context.writes._prepare_deletions = lambda *arguments: preparations.append(arguments)
+    member.context.writes._delete_many = preparations.append
     call = ask(service(member.context), path, asked)
     member.run()
-    assert [selection for selections, _ in preparations for selection in selections] == large
-    for _, propose in preparations:
+    assert [selection for deletion in preparations for selection in deletion.selections] == large
+    for deletion in preparations:
         assert call.ended is None
-        propose()
+        deletion.propose(deletion.done)
     member.run()
     assert call.ended is not None
 
 
-def test_a_deletion_cancelled_during_preparation_deletes_nothing(member):
+def test_a_deletion_that_is_canceled_during_its_preparation_counts_as_abandoned(member):
     preparations = []
-    member.context.writes._prepare_deletions = lambda _, propose: preparations.append(propose)
+    member.context.writes._delete_many = preparations.append
     call = run_call(member, DELETE, pb.DeleteRangeRequest(**RANGE))
+    assert not preparations[0].done.is_abandoned
     call.cancelled = True
-    (propose,) = preparations
-    propose()
-    assert member.replica.range(**RANGE).count == 30
+    assert preparations[0].done.is_abandoned

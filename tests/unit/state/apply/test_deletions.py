@@ -201,9 +201,11 @@ def test_a_prepared_deletion_that_is_never_proposed_is_dropped(replica):
     assert replica.machine.keyspace.on_write is None
 
 
-def test_a_deletion_that_does_not_fit_into_memory_is_not_prepared(replica):
-    replica.machine.deletions._bytes_max = 2_000
-    replica.machine.deletions.prepare(K_RANGE, 0.0)
+def test_a_second_deletion_that_does_not_fit_into_memory_is_not_prepared(replica):
+    deletions = replica.machine.deletions
+    deletions._bytes_max = 2_000
+    deletions.prepare(K_RANGE, 0.0)
+    deletions.prepare(K_RANGE._replace(end=None), 0.0)
     replica.turns()
-    assert replica.machine.deletions.is_idle
+    assert list(deletions._preparations) == [K_RANGE] and deletions.is_ready(K_RANGE)
     assert replica.machine.deletions.is_ready(K_RANGE), "the proposer would wait forever"
