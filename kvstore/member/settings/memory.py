@@ -29,12 +29,6 @@ def available_bytes(groups: str = GROUPS, own: str = _OWN, meminfo: str = _MEMIN
     return min([host_bytes, *totals, *(int(limit) for limit in limits if limit.isdecimal())])
 
 
-def anonymous_bytes(pid: int | str = "self") -> int:
-    """Returns the memory of a process that the kernel cannot reclaim, or 0 if it is unknown."""
-    pages = read_text(f"/proc/{pid}/statm").split()  # size, resident, shared, …
-    return (int(pages[1]) - int(pages[2])) * os.sysconf("SC_PAGE_SIZE") if pages else 0
-
-
 def group_files(controller: str, name: str, groups: str = GROUPS, own: str = _OWN) -> Iterator[str]:
     """Yields the paths of the file `name` in this process's cgroup and in all ancestor cgroups. The root is included,
     because a container may see its own cgroup as the root. `controller` is "" for cgroup v2, which has no

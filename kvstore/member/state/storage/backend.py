@@ -77,12 +77,14 @@ class Backend(Protocol):
 class BackendOptions:
     """The options of a backend. With `in_process`, it commits in this process instead of the storage process.
     `map_bytes` is the address space to reserve for the database. `sync` is False only in tests. The storage process
-    keeps `inherit_fds` open until it exits."""
+    keeps `inherit_fds` open until it exits, and releases its memory after a commit that leaves it with more than
+    `retained_bytes_max`."""
 
     in_process: bool
     map_bytes: int
     sync: bool
     inherit_fds: tuple[int, ...] = ()
+    retained_bytes_max: int = 1 << 60
 
 
 OpenBackend = Callable[..., Backend]
@@ -266,6 +268,7 @@ def _start(path: str, options: BackendOptions) -> tuple[socket.socket, ChildProc
             str(options.map_bytes),
             str(int(options.sync)),
             str(int(is_intact)),
+            str(options.retained_bytes_max),
         )
         descriptors = (child_end.fileno(), *options.inherit_fds)
         return member_end, ChildProcess(

@@ -74,6 +74,7 @@ class MemTable:
     forgets: list[tuple[bytes, bytes]] = field(default_factory=list)
     """(key, position of its tombstone) for each deleted key that compaction removes completely."""
     record_bytes: int = 0
+    key_bytes: int = 0  # of the records' keys, which are also in `changed`, in `latest` and in the audit log
     # For the audit log (change_log.py).
     changed: list[bytes] = field(default_factory=list)  # the key of each record
     deleted: array[int] = field(default_factory=lambda: array("I"))  # the indexes of tombstones
@@ -96,6 +97,7 @@ class MemTable:
             self._unsorted.append(key)
         self.latest[key] = latest
         self.record_bytes += len(record)
+        self.key_bytes += len(key)
 
     def add_tombstones(self, keys: list[bytes], records: list[bytes]) -> None:
         """Like add(), for a batch of tombstones."""
@@ -108,6 +110,7 @@ class MemTable:
         )
         latest.update(zip(keys, records, strict=True))
         self.record_bytes += sum(map(len, records))
+        self.key_bytes += sum(map(len, keys))
 
     def expanded(self, start: int, stop: int) -> tuple[MemTable, dict[bytes, int]]:
         """Returns tombstones[start:stop] as a separate memtable, and the leases that their keys had."""
@@ -319,7 +322,9 @@ class WriteBuffer:
         """The memory that the write buffer uses, in bytes."""
         size = 0
         for memtable in self.memtables:
-            size += memtable.record_bytes + RECORD_OVERHEAD_BYTES * len(memtable.records)
+            size += (
+                memtable.record_bytes + 2 * memtable.key_bytes + RECORD_OVERHEAD_BYTES * len(memtable.records)
+            )
             if memtable.tombstones is not None:
                 size += memtable.tombstones.memory_bytes
         return size
