@@ -72,7 +72,6 @@ SOURCE_ONLY = {
         "unit/server/test_corruption_check.py",
     ),
     "it patches or copies compiled code": (
-        "integration/cluster/test_tracing.py",
         "integration/routing/visitors/test_counts.py::test_a_visitor_who_gives_up_counts_only_after_waiting",
         "simulation/checkers",
         "simulation/member",

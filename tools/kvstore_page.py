@@ -50,8 +50,6 @@ TAIL = """\
 |---|---|
 | `KVSTORE_HEALTH_URL` | The URL that the health check of the [container image](../tutorials/installation.md) \
 requests. |
-| `KVSTORE_TRACE` | A file for the timestamps of each put, in the format of `member/server/tracing.py`. Not for \
-production. |
 | `KVSTORE_COMPILE` | Whether `pip install` makes the [compiled \
 build](../tutorials/installation.md#the-compiled-build). |
 

@@ -48,7 +48,7 @@ KUBERNETES = ("ETCD_SERVICE_HOST", "ETCD_PORT", "ETCD_PORT_2379_TCP_ADDR", "KVST
         ),
         ([], ["KVSTORE_DATADIR"], {"KVSTORE_DATADIR": f"{NO_SUCH}; did you mean KVSTORE_DATA_DIR?"}),
         ([], ["ETCD_SOMETHING_ELSE"], {"ETCD_SOMETHING_ELSE": NO_SUCH}),
-        ([], [*KUBERNETES, "KVSTORE_TRACE", "ETCDCTL_API", "HOME"], {}),
+        ([], [*KUBERNETES, "KVSTORE_COMPILE", "ETCDCTL_API", "HOME"], {}),
         (["--bcrypt-cost=2"], [], {"--bcrypt-cost": "10 is used"}),  # the value is corrected
         (["--feature-gates=LeaseCheckpoint=true,InitialCorruptCheck=true,AllBeta=false"], [], {}),
         (
