@@ -12,7 +12,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: # VERIFY in the Makefile, except speed, which is a part of previous
+        suite: # VERIFY in tools/make/verify.mk, except speed, which is a part of previous
           - simulation
           - members
           - bugs

@@ -12,6 +12,7 @@ import yaml
 from kvstore.member.settings.flags import ALIASES
 from kvstore.relay.command import FLAGS
 from tests.support.fixtures.cli_options import parse
+from tests.support.makefiles import makefile_text
 from tests.support.pages import MANUAL_PAGES, path_of
 from tools.code_blocks import Block, blocks
 from tools.site import __main__ as site
@@ -196,7 +197,7 @@ def defined_in(path):
 
 def test_every_make_target_has_a_rule():
     """make says "Nothing to be done" for a .PHONY target without a rule, and succeeds."""
-    text = (ROOT / "Makefile").read_text().replace("\\\n", " ")
+    text = makefile_text().replace("\\\n", " ")
     rules = set(re.findall(r"^([a-z][\w-]*):(?!=)", text, re.MULTILINE))
     (parts,) = re.findall(r"^VERIFY := (.*)", text, re.MULTILINE)
     (phony,) = re.findall(r"^\.PHONY: (.*)", text, re.MULTILINE)

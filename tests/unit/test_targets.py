@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 from tests.support import pages, skips
+from tests.support.makefiles import makefile_text
 from tests.support.programs import run_kvctl
 from tools.launcher.programs import VENV_PROGRAMS, MissingRequirement, debian_packages
 
@@ -49,7 +50,7 @@ def matrix_of(workflow):
 
 
 def test_the_nightly_workflow_has_a_job_for_every_verify_target():
-    suites = re.findall(r"^verify-(\w+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    suites = re.findall(r"^verify-(\w+):", makefile_text(), re.MULTILINE)
     assert sorted([*matrix_of("verify")["suite"], "speed"]) == sorted(suites)  # previous includes speed
 
 
@@ -197,13 +198,13 @@ def test_kvctl_in_the_test_process_leaves_no_log_handler(tmp_path):
 def test_the_help_lists_every_described_target_once_and_a_newcomers_first():
     printed = subprocess.check_output(["make", "help"], cwd=ROOT, text=True)
     listed = re.findall(r"^  (\S+)", printed, re.MULTILINE)
-    described = re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    described = re.findall(r"^([a-z-]+):.*## ", makefile_text(), re.MULTILINE)
     assert listed[:4] == ["demo", "quick", "test", "check"]
     assert sorted(listed) == sorted(described)
 
 
 def test_a_release_runs_the_comparison_the_availability_table_and_the_deep_tests():
-    recipe = (ROOT / "Makefile").read_text().partition("\nrelease:")[2].partition("\n\n")[0]
+    recipe = makefile_text().partition("\nrelease:")[2].partition("\n\n")[0]
     targets = set(re.findall(r"\$\(MAKE\) ([\w-]+)", recipe))
     assert {"verify-previous", "verify-availability", "test-deep"} <= targets
     assert " -m deep " in subprocess.check_output(["make", "--dry-run", "test-deep"], cwd=ROOT, text=True)

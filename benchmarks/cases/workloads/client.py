@@ -24,7 +24,7 @@ from benchmarks.reports.sections import HEADLINE
 
 ROOT = Path(__file__).parents[3]
 VERSIONS = {"aetcd": "1.0.0", "etcd-client-py": "0.6.1"}
-"""The version of each library, as in the Makefile."""
+"""The version of each library, as in tools/make/environment.mk."""
 ROWS = {
     f"{client_load.GET_TASKS} concurrent gets": ("gets", {"aetcd": 2.0, "etcd-client-py": 4.0}),
     "acquiring and releasing an uncontended lock": ("lock", {"aetcd": 1.0}),
