@@ -30,14 +30,14 @@ class Token(Record):
     generation: int = 0  # of the cluster that created the token; 0 in the tokens of 0.3.0
 
     def text(self) -> str:
-        return PREFIX + base64.urlsafe_b64encode(zlib.compress(self.encode(), 9)).decode().rstrip("=")
+        return PREFIX + base64.urlsafe_b64encode(zlib.compress(self.encode(), 9), padded=False).decode()
 
     @classmethod
     def parse(cls, text: str) -> Token:
         """Returns the token in `text`, ignoring white space. Raises HostsError, which never quotes the text."""
         text, inflater = "".join(text.split()), zlib.decompressobj()
         with contextlib.suppress(ValueError, zlib.error):
-            packed = base64.urlsafe_b64decode(text.removeprefix(PREFIX) + "==")
+            packed = base64.urlsafe_b64decode(text.removeprefix(PREFIX))
             token = cls.decode(inflater.decompress(packed, BYTES_MAX))
             is_complete = all(value for name, value in vars(token).items() if name != "generation")
             if text.startswith(PREFIX) and inflater.eof and is_complete:

@@ -126,6 +126,11 @@ def sockets_of_a_server(tree):
             yield from (node for node in nodes if isinstance(node, ast.Attribute) and node.attr == "sockets")
 
 
+def lazy_import(tree):
+    """mypyc accepts `lazy import`, but imports the module immediately. Import it inside the function that needs it."""
+    yield from (node for node in ast.walk(tree) if getattr(node, "is_lazy", False))
+
+
 def _functions(tree):
     return [node for node in ast.walk(tree) if isinstance(node, FUNCTIONS)]
 

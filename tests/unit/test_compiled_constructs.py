@@ -63,6 +63,7 @@ def example(*lines, before=""):
 RAISE = "try: raise First(n)"
 CLEANUP = "    try: yield\n    finally: note(1)"
 REJECTED = {
+    "lazy_import": [example("return 'colorsys' in sys.modules", before="lazy import colorsys")],
     "suspension_while_handling_an_exception": [
         example(RAISE, "except First:", "    await pause(n)", "    raise"),
         example(RAISE, "except First: await pause(n)", "return repr(sys.exc_info()[1])"),

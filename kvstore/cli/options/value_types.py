@@ -14,7 +14,7 @@ from kvstore.cli.text import parse_duration_s
 from kvstore.shared.durations import in_whole_units
 
 
-class Parsed(click.ParamType):  # type: ignore[type-arg]  # generic only in newer releases of click
+class Parsed(click.ParamType[Any]):
     """A click parameter type. `name` is its placeholder in the help. `parse` converts text or raises ValueError."""
 
     def __init__(self, name: str, parse: Callable[[str], Any]) -> None:

@@ -17,14 +17,13 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import Any, TypeGuard
+
+lazy import jwt
 
 from kvstore import errors, log
 from kvstore.member.state.auth.store import AuthStore, Identity
 from kvstore.shared.durations import parse_duration
-
-if TYPE_CHECKING:
-    from jwt import PyJWS
 
 LETTERS = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 LETTER_COUNT = 16
@@ -110,10 +109,8 @@ class JwtTokens:
     time in seconds."""
 
     auth: AuthStore
-    method: str
-    signatures: PyJWS
-    verify_key: Any
-    sign_key: Any
+    verify_key: jwt.Key
+    sign_key: jwt.Key | None
     ttl_s: float
     wall_s: Callable[[], float]
     _verified: dict[str, tuple[Identity, float]] = field(default_factory=dict)
@@ -130,7 +127,8 @@ class JwtTokens:
             "revision": identity.revision,
             "exp": int(self.wall_s() + self.ttl_s),
         }
-        return self.signatures.encode(json.dumps(claims).encode(), self.sign_key, self.method)
+        assert self.sign_key is not None, "the caller checks `signs`"
+        return jwt.encode(claims, self.sign_key)
 
     def identity(self, token: str) -> Identity:
         """Returns the token's identity. Raises InvalidAuthToken, or AuthStoreOld if the user changed after login."""
@@ -154,10 +152,8 @@ class JwtTokens:
         """Returns the identity and the expiry time. Accepts the same claims as etcd: username and revision are
         required, exp and nbf are checked if present, and other claims, such as the audience, are ignored. iat is the
         time of issue, not the start of validity (RFC 7519, 4.1.6)."""
-        import jwt
-
         try:
-            claims = json.loads(self.signatures.decode(token, self.verify_key, [self.method]))
+            claims = json.loads(jwt.api_jws.decode(token, self.verify_key))
         except jwt.PyJWTError, ValueError, RecursionError:
             raise errors.InvalidAuthToken from None
         if not isinstance(claims, dict):
@@ -226,14 +222,9 @@ def parse_options(text: str) -> TokenOptions:
 def open_jwt(options: TokenOptions, auth: AuthStore, *, wall_s: Callable[[], float]) -> JwtTokens:
     """Reads the keys. Raises OSError, and ValueError for keys that do not match the method or each other. Imports PyJWT
     only here, because it loads all of `cryptography`."""
-    import jwt
-
     public, private = _read_key_file(options.public_file), _read_key_file(options.private_file)
-    sign_key: Any
-    verify_key: Any
+    sign_key: jwt.Key | None
     if options.method.startswith("HS"):
-        signatures = _hmac_signatures(options.method)
-        sign_key = verify_key = private
         recommended_bytes = int(options.method[2:]) // 8
         if not private:
             raise ValueError(f"{options.method} with {options.private_file}: the file is empty")
@@ -244,48 +235,26 @@ def open_jwt(options: TokenOptions, auth: AuthStore, *, wall_s: Callable[[], flo
                 bytes=len(private),
                 recommended_bytes=recommended_bytes,
             )
+        # As in Go, a secret may look like a key file or JSON. That is safe, because the token cannot choose the method.
+        # HMAC pads the secret with zeros itself. Doing it here keeps PyJWT from repeating the warning above.
+        sign_key = verify_key = jwt.Key.from_secret(private.ljust(recommended_bytes, b"\0"), options.method)
     else:
-        signatures = jwt.PyJWS([options.method])
         algorithm = jwt.get_algorithm_by_name(options.method)
         try:
-            sign_key = algorithm.prepare_key(private) if private else None
-            verify_key = algorithm.prepare_key(_public_key_pem(public)) if public else sign_key.public_key()
-            if sign_key is not None:
-                probe = algorithm.sign(b"probe", sign_key)
-                if not algorithm.verify(b"probe", verify_key, probe):
+            private_key: Any = algorithm.prepare_key(private) if private else None
+            public_key = (
+                algorithm.prepare_key(_public_key_pem(public)) if public else private_key.public_key()
+            )
+            if private_key is not None:
+                probe = algorithm.sign(b"probe", private_key)
+                if not algorithm.verify(b"probe", public_key, probe):
                     raise ValueError("pub-key does not match priv-key")
+            sign_key = None if private_key is None else jwt.Key.load(private_key, options.method)
+            verify_key = jwt.Key.load(public_key, options.method)
         except (jwt.PyJWTError, AttributeError, TypeError, ValueError) as error:
             files = ", ".join(path for path in (options.public_file, options.private_file) if path)
             raise ValueError(f"{options.method} with {files}: {error}") from None
-    return JwtTokens(
-        auth,
-        method=options.method,
-        signatures=signatures,
-        verify_key=verify_key,
-        sign_key=sign_key,
-        ttl_s=options.ttl_s,
-        wall_s=wall_s,
-    )
-
-
-def _hmac_signatures(method: str) -> PyJWS:
-    """Returns an HMAC signer that accepts any secret, as Go does. PyJWT rejects secrets that look like a key file or
-    JSON. Such secrets are a risk only if the token's header may choose the method, but here --auth-token sets the
-    method."""
-    import jwt
-    from jwt.algorithms import HMACAlgorithm
-
-    class AnySecret(HMACAlgorithm):
-        def prepare_key(self, key: str | bytes) -> bytes:
-            return key.encode() if isinstance(key, str) else key
-
-        def check_key_length(self, key: bytes) -> str | None:
-            return None
-
-    signatures = jwt.PyJWS([method])
-    signatures.unregister_algorithm(method)
-    signatures.register_algorithm(method, AnySecret(getattr(HMACAlgorithm, f"SHA{method[2:]}")))
-    return signatures
+    return JwtTokens(auth, verify_key=verify_key, sign_key=sign_key, ttl_s=options.ttl_s, wall_s=wall_s)
 
 
 def _public_key_pem(pem: bytes) -> bytes:

@@ -95,4 +95,4 @@ def _renewal_id(leaf: x509.Certificate) -> str:
         return ""
     serial = leaf.serial_number.to_bytes(leaf.serial_number.bit_length() // 8 + 1, signed=True)
     parts = (issuer, serial) if issuer else ()
-    return ".".join(base64.urlsafe_b64encode(part).rstrip(b"=").decode() for part in parts)
+    return ".".join(base64.urlsafe_b64encode(part, padded=False).decode() for part in parts)

@@ -160,22 +160,24 @@ def test_forged_jwts_are_refused(options, auth, clock):
     tokens = open_tokens(options, auth, clock)
     claims = {"username": "u", "revision": 4, "exp": 2000}
     head, body, signature = tokens.sign(IDENTITY).split(".")
-    other_body = jwt.encode({**claims, "username": "root"}, SECRET, "HS256").split(".")[1]
+    other_body = jwt.encode({**claims, "username": "root"}, jwt.Key.from_secret(SECRET, "HS256")).split(".")[
+        1
+    ]
     forged = [
-        jwt.encode(claims, b"another" * 10, "HS256"),
-        jwt.encode(claims, SECRET, "HS512"),
+        jwt.encode(claims, jwt.Key.from_secret(b"another" * 10, "HS256")),
+        jwt.encode(claims, jwt.Key.from_secret(SECRET, "HS512")),
         jwt.encode(claims, None, "none"),
         f"{head}.{other_body}.{signature}",
         f"{head}.{body}.",
         "no token",
     ]
     for wrong in ({"username": 7}, {"username": None}, {"revision": "4"}, {"revision": None}, {"nbf": 1061}):
-        forged.append(jwt.encode({**claims, **wrong}, SECRET, "HS256"))
-    forged.append(jwt.encode({**claims, "exp": "never"}, SECRET, "HS256"))
-    assert tokens.identity(jwt.encode(claims, SECRET, "HS256")) == Identity("u", 4)
+        forged.append(jwt.encode({**claims, **wrong}, jwt.Key.from_secret(SECRET, "HS256")))
+    forged.append(jwt.encode({**claims, "exp": "never"}, jwt.Key.from_secret(SECRET, "HS256")))
+    assert tokens.identity(jwt.encode(claims, jwt.Key.from_secret(SECRET, "HS256"))) == Identity("u", 4)
     del claims["exp"]  # "exp" is optional, and other claims are ignored (RFC 7519, 4)
     claims |= {"aud": "etcd", "iss": "ci", "sub": 7, "jti": 8, "iat": 9000, "nbf": 1050}
-    token = jwt.PyJWS().encode(json.dumps(claims).encode(), SECRET, "HS256")
+    token = jwt.PyJWS().encode(json.dumps(claims).encode(), jwt.Key.from_secret(SECRET, "HS256"))
     assert tokens.identity(token) == Identity("u", 4)
     for token in forged:
         with pytest.raises(errors.InvalidAuthToken):

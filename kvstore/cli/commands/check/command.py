@@ -217,7 +217,9 @@ class Check:
         return outcome
 
     async def write(self) -> Outcome:
-        processes = min(-(-self.load.puts_per_second // PUTS_PER_PROCESS), max(1, (os.cpu_count() or 1) - 1))
+        processes = min(
+            -(-self.load.puts_per_second // PUTS_PER_PROCESS), max(1, (os.process_cpu_count() or 1) - 1)
+        )
         load = self.load
         with progress(of_bytes=False) as advance:
 

@@ -230,5 +230,7 @@ def _rule(violation):
     invariant = re.match(r"I\d", violation)
     if invariant is None:
         return ""
-    text = re.search(rf"^ {invariant[0]}  (.*?)(?=\n I\d|\Z)", invariants.__doc__ or "", re.M | re.S)
+    text = re.search(
+        rf"^ {invariant[0]}  (.*?)(?=\n I\d|\Z)", invariants.__doc__ or "", re.MULTILINE | re.DOTALL
+    )
     return " ".join(text[1].split()).partition(". ")[0] if text else ""
