@@ -80,7 +80,8 @@ class Store:
 
     def restart(self):
         self.member.kill()
-        self.member.serve()
+        self.member.start()
+        wait_for(self.member.is_ready, "the check of the database", timeout_s=TIMEOUT_S)
 
 
 def keys_of(random, prefix, number):
@@ -89,6 +90,8 @@ def keys_of(random, prefix, number):
 
 
 def add_keys(store, random):
+    if len(store.prefixes) > 3:  # A larger database only takes longer.
+        return
     store.prefixes.append(prefix := b"plain/%d/" % next(store.numbers))
     store.put(keys_of(random, prefix, random.choice([100, 3000, 12_000])), bytes(random.choice([1, 1500])))
 

@@ -1,5 +1,7 @@
 """How long each kind of token is valid."""
 
+import base64
+import hmac
 import json
 import re
 from random import Random
@@ -245,6 +247,8 @@ def test_hmac_with_any_secret(tmp_path, auth, clock, secret):
     (tmp_path / "secret").write_bytes(secret)
     tokens = open_tokens(TokenOptions("jwt", "HS256", "", str(tmp_path / "secret")), auth, clock)
     assert tokens.identity(tokens.sign(IDENTITY)) == IDENTITY
+    signed, _, signature = tokens.sign(IDENTITY).encode().rpartition(b".")
+    assert base64.urlsafe_b64decode(signature) == hmac.digest(secret, signed, "sha256")
     (tmp_path / "secret").write_bytes(b"")
     with pytest.raises(ValueError, match="empty"):
         open_tokens(TokenOptions("jwt", "HS256", "", str(tmp_path / "secret")), auth, clock)
