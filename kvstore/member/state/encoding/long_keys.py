@@ -1,5 +1,5 @@
 """Stores keys that share their first SHORT_MAX bytes in separate, ordered entries. This is what data format 3 adds to
-format 2. See docs/development/decisions/0017-long-keys.md. The storage process imports this module.
+format 2. See docs/development/decisions/0018-long-keys.md. The storage process imports this module.
 
 All keys of more than SHORT_MAX bytes with the same first SHORT_MAX bytes have the same *place*, which is an LMDB key of
 the table `keys` (records.py). In format 3, a place holds either a bucket with one record, or an empty value. The empty
