@@ -84,13 +84,19 @@ def read(
         if request.count_only:
             return [_more_and_count(more=False, count=(yield from view.count(start, end)))]
         # In the common case, the whole range fits into one page.
-        if _has_no_options(request) and not (page := view.page(start, end, bulk=True)).has_more:
-            response = b"".join([*page.fields, _more_and_count(more=False, count=page.count)])
+        first = view.page(start, end, bulk=True) if _has_no_options(request) else None
+        if first is not None and not first.has_more:
+            response = b"".join([*first.fields, _more_and_count(more=False, count=first.count)])
             keyspace.meter.response_bytes += len(response)
             return [response]
         collector, has_more = Collector(request, keyspace.budget), False
         try:
-            for page in view.pages(start, end, collector.keys_max, bulk=collector.is_bulk):
+            next_key = start
+            if first is not None and first.next_key is not None:
+                keyspace.meter.response_bytes += collector.add(first)
+                next_key, first = first.next_key, None
+                yield
+            for page in view.pages(next_key, end, collector.keys_max, bulk=collector.is_bulk):
                 keyspace.meter.response_bytes += collector.add(page)
                 has_more = page.has_more
                 has_enough = 0 < collector.keys_max <= collector.read_count
