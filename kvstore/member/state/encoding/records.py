@@ -108,7 +108,7 @@ def version_at(record: Buffer, highest: bytes, fetch: Callable[[bytes], Buffer |
 
 
 class LongKeys(Exception):
-    """Raised by code that handles only short keys when it finds a bucket."""
+    """Raised when the fast path of a range finds a bucket, which only the general path reads."""
 
 
 def place_of(key: bytes) -> bytes:

@@ -23,6 +23,7 @@ from kvstore.member.state.encoding.records import (
     LONG_KEYS,
     SHORT_MAX,
     Buffer,
+    LongKeys,
     index_in,
     offsets_in,
     place_of,
@@ -95,6 +96,21 @@ class LongKeyReader:
             if place_of(key) != place:
                 raise Damaged(f"the entry for {key!r} is stored under a different key")
             yield key, record
+
+    def with_trees(
+        self, txn: Any, entries: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes | None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yields entries of the table `keys`, with each root below `end` replaced by (key, record with its check) for
+        the keys of its tree from `start` on. Does not verify the checks. Raises LongKeys at a bucket below `end`."""
+        for entry in entries:
+            db_key = entry[0]
+            if len(db_key) <= SHORT_MAX or (end is not None and db_key >= end):
+                yield entry
+            elif entry[1]:
+                raise LongKeys
+            else:
+                leaves: Any = tree_entries(txn, self._table(), db_key, start)  # `txn` returns bytes
+                yield from leaves
 
     def verify_root(self, txn: Any, place: bytes) -> None:
         """Verifies that the root at a place has a tree."""

@@ -39,6 +39,7 @@ from tests.unit.state.harness import (
     hash_kv,
     member_at,
     put,
+    read_page,
     replica_at,
     scan,
     tiny,
@@ -277,6 +278,8 @@ def test_corrupt_tree_is_not_served_and_is_rebuilt(tmp_path, corruption):
             keyspace = Keyspace(reader, WriteBuffer(), revision=2, compact_revision=0)
             with pytest.raises(Damaged):
                 scan(keyspace, b"a", b"z")
+            with pytest.raises(Damaged):
+                read_page(keyspace, b"a", b"z")
             if corruption != "part of a branch":  # a lookup goes straight to the leaf
                 with pytest.raises(Damaged):
                     keyspace.get(DEEP_KEY)
