@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -23,6 +24,15 @@ OFFLINE = (
 """The commands that contact no server, and therefore work even if the configuration file is invalid."""
 
 
+@functools.cache
+def _shared_flags(hidden: bool) -> list[click.Option]:
+    """Returns the common flags. Commands share the objects, because creating them for each one slows kvctl's start."""
+    flags = common_flags()
+    for flag in flags:
+        flag.hidden = flag.hidden or hidden
+    return flags
+
+
 class _CommonFlags:
     """A mixin for click commands: adds the common flags, and accepts switches with a value, as Go does
     (--flag=true)."""
@@ -30,10 +40,7 @@ class _CommonFlags:
     params: list[click.Parameter]
 
     def add_flags(self, *, hidden: bool) -> None:
-        flags = common_flags()
-        for flag in flags:
-            flag.hidden = flag.hidden or hidden
-        self.params = [*self.params, *flags]
+        self.params = [*self.params, *_shared_flags(hidden)]
 
     def parse_switches(self, arguments: Sequence[str]) -> tuple[list[str], dict[str, bool]]:
         """Returns the arguments without switches of the form --flag=false, and the values of those switches by name.
