@@ -6,7 +6,6 @@ import json
 from collections.abc import AsyncIterator, Callable
 from typing import Any, overload
 
-from kvstore.client.arguments import to_text
 from kvstore.client.compare import Compare, Op
 from kvstore.client.etcd_api import EtcdClient
 from kvstore.client.requests import HasId, Key, key_range, range_request
@@ -33,9 +32,9 @@ class ValueClient(EtcdClient):
     async def values(self, prefix: Key) -> dict[str, bytes]:
         """Returns a dict of all keys that begin with `prefix` and their values, in key order. They are read in one
         response, which must fit into memory. For larger ranges, use `scan()`."""
-        # get() would spend most of its time on KeyValue objects, which are not needed here.
+        # get() would spend most of its time on KeyValue objects, and calls of to_text() would add a fifth.
         response = await self.caller.read(methods.RANGE, range_request(prefix, prefix=True))
-        return {to_text(kv.key): kv.value for kv in response.kvs}
+        return {kv.key.decode("utf-8", "surrogateescape"): kv.value for kv in response.kvs}
 
     async def get_json(self, key: Key, default: Any = None) -> Any:
         """Returns the value of a key decoded from JSON, or `default` if the key does not exist. Raises `ValueError` if
