@@ -72,6 +72,7 @@ SOURCE_ONLY = {
         "unit/server/test_corruption_check.py",
     ),
     "it patches or copies compiled code": (
+        "integration/routing/options/test_compression.py::test_a_large_response_leaves_turns_to_other_requests",
         "integration/routing/visitors/test_counts.py::test_a_visitor_who_gives_up_counts_only_after_waiting",
         "simulation/checkers",
         "simulation/member",

@@ -9,6 +9,7 @@ services:
     # Use your own email address. By passing it, you accept the terms of service of Let's Encrypt.
     command: kvctl up --acme-email admin@shop.example
     restart: unless-stopped
+    # This must exceed the proxy's --stop-delay by 10 s.
     stop_grace_period: 1m
     network_mode: host
     user: "0"

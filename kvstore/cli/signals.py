@@ -42,11 +42,16 @@ def interruptible() -> Iterator[None]:
 
 
 class Stop(asyncio.Event):
-    """An event that the first signal sets. `received` holds that signal."""
+    """An event that the first signal sets. `received` holds that signal, and a second one sets `repeated`."""
 
-    received: signal.Signals | None = None
+    def __init__(self) -> None:
+        super().__init__()
+        self.received: signal.Signals | None = None
+        self.repeated = asyncio.Event()
 
     def receive(self, number: signal.Signals) -> None:
+        if self.received:
+            self.repeated.set()
         self.received = self.received or number
         self.set()
 

@@ -2,6 +2,9 @@
 
 Invariants: once the proxy has started, the failure of a part affects no other part, and the part is restarted until it
 works. The member stops last. The host is healthy only while every part has recently reported that it works.
+
+A proxy with --stop-delay waits only if the host stops after SIGTERM, and all other parts then outlast it. It does not
+wait when its ports stay open: if it is restarted with new settings, or after SIGHUP, which systemd sends for a restart.
 """
 
 from __future__ import annotations
@@ -11,6 +14,8 @@ from enum import Enum, auto
 
 MEMBER, SETUP, ANNOUNCER, AGENT, PROXY = "member", "setup", "announcer", "agent", "proxy"
 START, TERMINATE, KILL = "start", "terminate", "kill"
+INTERRUPT = "interrupt"
+"""Like TERMINATE, but the proxy skips its --stop-delay."""
 FIRST_DELAY_S, MAX_DELAY_S = 0.1, 10.0
 """The range of the delay before a restart, which doubles with each consecutive failure."""
 STABLE_S = 30.0
@@ -31,7 +36,7 @@ class State(Enum):
 
     DOWN = auto()  # It has not started yet, has exited unasked, or was killed.
     RUNNING = auto()
-    TERMINATING = auto()  # It has been sent SIGTERM.
+    TERMINATING = auto()  # It has been sent SIGTERM or SIGINT.
     KILLING = auto()  # It has been sent SIGKILL.
     STOPPED = auto()  # It has exited after SIGTERM.
 
@@ -52,7 +57,12 @@ class Intent(Enum):
     RETIRE = auto()
 
 
-_STATE_AFTER = {START: State.RUNNING, TERMINATE: State.TERMINATING, KILL: State.KILLING}
+_STATE_AFTER = {
+    START: State.RUNNING,
+    TERMINATE: State.TERMINATING,
+    INTERRUPT: State.TERMINATING,
+    KILL: State.KILLING,
+}
 
 
 class Part:
@@ -102,10 +112,14 @@ class Supervision:
     """Receives the parts' events, and returns the actions that are due. Times are seconds since the supervisor started.
     `is_new` means that the member has no data yet."""
 
-    def __init__(self, names: Iterable[str], is_new: bool, log: Callable[[str], None]) -> None:
+    def __init__(
+        self, names: Iterable[str], is_new: bool, log: Callable[[str], None], has_stop_delay: bool = False
+    ) -> None:
         self.parts = {name: Part(name) for name in names}
         self.exit_status: int | None = None  # set when stopping begins
         self._is_new, self._log = is_new, log
+        self._has_stop_delay = has_stop_delay
+        self._delays_stop = False  # whether this stop includes the proxy's delay
         self._waiting_since = 0.0  # when the other parts began to wait for the member
         self._kills_all = self._has_agent_reported = False
 
@@ -117,6 +131,10 @@ class Supervision:
     def has_started(self) -> bool:
         """Whether the host serves what it can, so that no failure ends the run anymore."""
         return self.parts[PROXY].was_ready if PROXY in self.parts else self._has_agent_reported
+
+    @property
+    def _is_delaying(self) -> bool:
+        return self._delays_stop and PROXY in self.parts and self.parts[PROXY].is_running
 
     def add(self, name: str) -> None:
         """Adds a part, or restarts it with new settings."""
@@ -156,11 +174,15 @@ class Supervision:
             return ""
         # An announcer that stops needs the member to keep its instances registered.
         must_wait = part.name == MEMBER and ANNOUNCER in self.parts and self.parts[ANNOUNCER].is_outdated
+        if self._is_delaying and part.name != PROXY:
+            return ""  # The proxy still serves, so it must still learn of containers that start and stop.
+        skips_delay = part.name == PROXY and self._has_stop_delay and not self._delays_stop
+        stop = INTERRUPT if skips_delay else TERMINATE
         if part.is_outdated and SETUP not in self.parts and not must_wait:
-            return TERMINATE
+            return stop
         # The other parts use the member while they stop.
         is_in_use = part.name == MEMBER and sum(other.is_running for other in self.parts.values()) > 1
-        return TERMINATE if self.exit_status is not None and not is_in_use else ""
+        return stop if self.exit_status is not None and not is_in_use else ""
 
     def _may_start(self, part: Part, now: float) -> bool:
         if part.name == ANNOUNCER and AGENT in self.parts:
@@ -224,10 +246,16 @@ class Supervision:
             part.start_at, part.delay_s = now + part.delay_s, min(2 * part.delay_s, MAX_DELAY_S)
 
     def stop(self, signal_name: str) -> None:
-        """Stops the parts in order. A second call kills them."""
+        """Stops the parts in order. A second call ends the proxy's delay if there is one, and otherwise kills them."""
         if self.exit_status is None:
-            self._log(f"{signal_name} received: stopping; a second signal kills all parts")
-            self.exit_status = 0
+            self.exit_status, self._delays_stop = 0, self._has_stop_delay and signal_name == "SIGTERM"
+            effect = "ends the proxy's --stop-delay" if self._is_delaying else "kills all parts"
+            self._log(f"{signal_name} received: stopping; a second signal {effect}")
+        elif self._is_delaying:
+            self._log(f"{signal_name} received: ending the delay; a further signal kills all parts")
+            self._delays_stop = False
+            if self.parts[PROXY].state is State.TERMINATING:
+                self.parts[PROXY].state = State.RUNNING  # so that it gets another signal
         else:
             self._kills_all = True
 

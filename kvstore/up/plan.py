@@ -34,6 +34,7 @@ class Launch:
         self.proxy_flags: list[str] = []  # empty without a proxy
         self.has_https_flag = False
         self.hold_s: float | None = None  # the proxy's --hold; None without a proxy
+        self.has_stop_delay = False  # whether the proxy has a --stop-delay
         self.sockets: dict[str, list[int]] = {}  # the listening sockets for each of the proxy's flags
         self.awaited_status_port: list[tuple[str, int]] = []  # its address, until it has been opened
         self.confined_state = ""  # the proxy's state directory, if the proxy runs as another user

@@ -20,12 +20,13 @@ if __name__ == "__main__":  # The script runs without site-packages, which saves
 from kvstore.shared.system import sd_notify
 from kvstore.shared.system.memory_files import memory_file
 from kvstore.up import status
-from kvstore.up.decisions import HEARTBEAT_S, KILL, MEMBER, START, Supervision
+from kvstore.up.decisions import HEARTBEAT_S, INTERRUPT, KILL, MEMBER, START, TERMINATE, Supervision
 from kvstore.up.late_ports import LatePorts
 from kvstore.up.output import LineReader, Log, without_info
 from kvstore.up.plan import STOP_SIGNALS, Launch, Program
 from kvstore.up.planner import Planner
 
+_SIGNALS = {TERMINATE: signal.SIGTERM, INTERRUPT: signal.SIGINT, KILL: signal.SIGKILL}
 _MESSAGE_BYTES_MAX = 1 << 17
 _SO_PASSCRED = getattr(socket, "SO_PASSCRED", 0)  # only on Linux
 _CREDENTIALS_BYTES = 12  # struct ucred, which begins with the process ID
@@ -63,7 +64,7 @@ class Supervisor:
         self._port_findings: list[str] = []
         self._snapshots: object = None  # as the agent has last reported them
         self._children: dict[str, Child] = {}
-        self._decisions = Supervision((), launch.is_new, self._log.say)
+        self._decisions = Supervision((), launch.is_new, self._log.say, launch.has_stop_delay)
         self._directory, self._lock, self._summary = launch.directory, launch.lock, ""
         self._has_reported_ready = False
         self._warnings: dict[str, list[str]] = {}  # by cause
@@ -126,7 +127,7 @@ class Supervisor:
             if action == START:
                 self._start(child)
                 continue
-            os.kill(child.pid, signal.SIGKILL if action == KILL else signal.SIGTERM)
+            os.kill(child.pid, _SIGNALS[action])
             # Connections must not wait on a port that no later process will serve. systemd has its own descriptors.
             while self._decisions.exit_status is not None and self._launch.sockets:
                 for descriptor in self._launch.sockets.popitem()[1]:

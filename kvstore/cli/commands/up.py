@@ -40,6 +40,10 @@ Examples:
   kvctl up --acme-email admin@shop.example -- --status-listen 127.0.0.1:8001
 
 \b
+  # Behind a load balancer that checks /ready, and notices a failure within 15 s:
+  kvctl up --acme-email admin@shop.example -- --status-listen 10.0.0.1:2382 --stop-delay 15s
+
+\b
   # Hourly snapshots on another disk:
   kvctl up --acme-email admin@shop.example --snapshot-dir /mnt/backup/kvstore
 
@@ -206,6 +210,7 @@ def _configure_proxy(
     launch.proxy_flags = [*flags, *extra_flags]
     parsed = builtin.make_context("kvctl route builtin", [*launch.proxy_flags]).params
     launch.has_https_flag, launch.hold_s = bool(parsed["listen_https"]), parsed["hold"]
+    launch.has_stop_delay = parsed["stop_delay"] > 0
     return parsed
 
 

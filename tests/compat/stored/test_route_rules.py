@@ -1,6 +1,7 @@
 """Version 1 of the record of a route's access rules, as the store and the proxy's saved state hold it."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -23,6 +24,12 @@ def test_the_store_keeps_the_rules():
     assert encode_rules(RULES) == VALUE
 
 
+def test_the_store_keeps_the_exemptions():
+    value = PATH.with_name("exemptions.json").read_bytes().strip()
+    rules = replace(RULES, no_password=(("/webhooks",), ("/webhooks", "10.1.0.0/16")))
+    assert decode_rules(value) == rules and encode_rules(rules) == value
+
+
 def test_the_saved_state_keeps_the_rules():
     directories = []
     SavedDirectory(PATH, lambda directory, changed: directories.append(directory)).restore()
@@ -40,6 +47,9 @@ def test_the_saved_state_keeps_the_rules():
         {"lists": [[10]]},
         {"passwords": ["team:5f0c"]},
         {"passwords": None},
+        {"no_password": ["/webhooks"]},
+        {"no_password": [["/"]]},
+        {"no_password": None},
     ],
 )
 def test_a_record_that_cannot_be_read_admits_no_visitor(changes):

@@ -423,3 +423,18 @@ def test_the_context_of_up_applies_only_without_another_file(tmp_path, monkeypat
     user_file.parent.mkdir()
     user_file.touch()
     assert context_file.location(variables) == str(user_file)
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("is_restart", [False, True])
+def test_a_stop_delay_keeps_the_host_serving_unless_systemd_restarts_it(host, is_restart):
+    up = host.up("--", "--stop-delay=1h")
+    up.wait_output(READY, 60)
+    host.announce()
+    if not is_restart:
+        up.signal(signal.SIGTERM)
+        up.wait_output("/ready now fails")
+        assert host.states()["member"] == "ready" and host.is_served()
+    up.signal(signal.SIGHUP if is_restart else signal.SIGTERM)
+    assert up.wait_exit() == 0
+    assert any("/ready now fails" in line for line in up.lines) != is_restart

@@ -45,13 +45,12 @@ class HttpsServer(HttpsSite):
         await self.engine.start()
         for name in containers:
             await self.engine.run(name, LABELS)
-        flags = [f"--dir={self.directory}/up", f"--engine={self.engine.url}"]
-        flags += [f"--tls-cert={self.pair.cert}", f"--tls-key={self.pair.key}"]
+        flags = [f"--engine={self.engine.url}", f"--tls-cert={self.pair.cert}", f"--tls-key={self.pair.key}"]
         await self._start_up([self.kvctl, "up", *flags])
         await self.start_https_traffic(proxy_at(HTTPS_PORT), len(containers))
 
     async def _start_up(self, command):
-        up = await self.programs.start("up", command)
+        up = await self.programs.start("up", [*command, f"--dir={self.directory}/up"])
         await up.wait_line("all parts are ready", 60)
 
 
@@ -60,18 +59,22 @@ class ContainerizedServer(HttpsServer):
     container mounts the wheel's environment, so that no image has to be built."""
 
     async def _start_up(self, command):
+        await self.run_up("kvstore", command)
+
+    async def run_up(self, name, command, proxy_flags=(), run_options=()):
+        """Starts a container, which has the data of any earlier one with this name, and waits until it is ready."""
         paths = {"/usr", sys.prefix, sys.base_prefix, self.product.bin.parent, self.pair.cert.parent}
-        (data := self.directory / "up").mkdir()
+        (data := self.directory / name).mkdir(exist_ok=True)
         options = [f"--volume={path}:{path}:ro" for path in paths]
         options += [f"--volume={path}:{path}" for path in (data, self.engine.url.removeprefix("unix://"))]
-        options += ["--name=kvstore", "--restart=unless-stopped", "--network=host", "--user=0"]
-        await self.engine.docker("run", "-d", *options, IMAGE, *command)
-        await self.until_up_is_ready()
+        options += [f"--name={name}", "--restart=unless-stopped", "--network=host", "--user=0", *run_options]
+        await self.engine.docker("run", "-d", *options, IMAGE, *command, f"--dir={data}", "--", *proxy_flags)
+        await self.until_up_is_ready(name)
 
-    async def until_up_is_ready(self):
+    async def until_up_is_ready(self, name="kvstore"):
         """Waits until the latest start of the container has finished."""
-        since = await self.engine.docker("inspect", "--format={{.State.StartedAt}}", "kvstore")
-        command = [require_program("docker"), "logs", "--follow", f"--since={since}", "kvstore"]
+        since = await self.engine.docker("inspect", "--format={{.State.StartedAt}}", name)
+        command = [require_program("docker"), "logs", "--follow", f"--since={since}", name]
         log = await self.programs.start("up", command, self.engine.environment)
         await log.wait_line("all parts are ready", 60)
 

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
+from tests.system.availability.balanced import BalancedServer
 from tests.system.availability.clients import NoConnection
 from tests.system.availability.daily_work import follow_guide
 from tests.system.availability.fleet import MEMBER_PORTS, PROXIES, Fleet
@@ -235,6 +236,16 @@ async def restart_up_in_docker(server):
         await server.settle()
     problems = {visit.problem for visitors in server.columns.values() for visit in visitors.visits}
     assert problems <= {"", NoConnection.__name__}, f"requests have failed after they were sent: {problems}"
+
+
+@https(BalancedServer)
+async def restart_up_behind_haproxy(server):
+    """Two containers of `kvctl up` with `--stop-delay` behind HAProxy are restarted in turn, and then replaced."""
+    await server.start("web1")
+    for change in (server.restart, server.replace):
+        for number in server.NUMBERS:
+            await change(number)
+            await server.settle()
 
 
 @https(SystemdHosts)

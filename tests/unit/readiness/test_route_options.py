@@ -13,6 +13,7 @@ from kvstore.services.readiness.docker.labels import InvalidLabel, ineffective_l
 from kvstore.services.readiness.files.service_file import InvalidServiceFile, read_services
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.saved_state import SavedDirectory
+from kvstore.shared.access import Access, password_entry
 from kvstore.shared.instance import Instance, InvalidInstance, decode, encode
 
 ROUTE = "www.shop.example/api"
@@ -22,6 +23,8 @@ ALL_OPTIONS = {
     "response-timeout": "1m30s",
     "sticky": "true",
     "plain-http": "true",
+    "headers": "X-Frame-Options:DENY\r\n\n  Link:  <a>, <b> \n",
+    "compress": "true",
 }
 WITHOUT_OPTIONS = Instance("web", "a", "10.0.0.1:80")
 WITH_OPTIONS = replace(
@@ -32,6 +35,8 @@ WITH_OPTIONS = replace(
     sticky=True,
     sticky_salt="s",
     plain_http=True,
+    headers=("X-Frame-Options: DENY", "Link: <a>, <b>"),
+    compress=True,
 )
 
 
@@ -54,6 +59,8 @@ def options_of(instance):
         instance.response_timeout_ms,
         instance.sticky,
         instance.plain_http,
+        instance.headers,
+        instance.compress,
     )
 
 
@@ -64,6 +71,8 @@ def test_every_source_sets_the_same_options():
         "response_timeout_s": 90,
         "sticky": True,
         "plain_http": True,
+        "headers": {"X-Frame-Options": "DENY", "Link": "<a>, <b>"},
+        "compress": True,
     }
     assert options_of(announce("web", port=80, routes=ROUTE, **arguments).instance) == options_of(
         WITH_OPTIONS
@@ -93,6 +102,15 @@ def test_every_source_sets_the_same_options():
         ("response-timeout", "25h", "is not a duration from 1ms to 24h"),
         ("response-timeout", "soon", "soon"),
         ("sticky", "maybe", "maybe"),
+        ("compress", "gzip", "gzip"),
+        ("no-password", "/webhooks", "there is no password"),
+        ("no-password", "webhooks", "is not a path such as /webhooks"),
+        ("no-password", "10.0.0.1/8", "the start of a network"),
+        ("no-password", "/", "would exempt every request"),
+        *(
+            ("no-password", path, "is not a plain path")
+            for path in ("/a/*", "/a?b", "/a/../b", "/./a", "/%61", "/a//b")
+        ),
     ],
 )
 def test_an_error_names_the_option(name, value, reason):
@@ -101,6 +119,60 @@ def test_an_error_names_the_option(name, value, reason):
         from_file(fields)
     with pytest.raises(InvalidLabel, match=f"^kvstore.{name}: .*{reason}"):
         from_labels(fields)
+
+
+@pytest.mark.parametrize(
+    ("header", "reason"),
+    [
+        ("X-Frame-Options=DENY", "is not a header with a value"),
+        ("X-Frame-Options:", "is not a header with a value"),
+        ("X Frame: DENY", "is not a header with a value"),
+        ("A: b\rC: d", "contains a line break"),
+        ("A: \u201cb\u201d", "not printable ASCII"),
+        *((f"A: b{between}X-Frame-Options: DENY", "several headers") for between in (",", "; ", " ", "\\n")),
+        *(
+            (f"{name}: 1", "cannot be added")
+            for name in ("content-length", "Transfer-Encoding", "Content-Encoding")
+        ),
+        ("A: " + "b" * 9000, "more than 32 headers or 8192 bytes"),
+    ],
+)
+def test_an_invalid_header_is_explained(header, reason):
+    with pytest.raises(InvalidServiceFile, match=f"^4: header: .*{reason}"):
+        from_file({"headers": header})
+    with pytest.raises(InvalidLabel, match=f"^kvstore.headers: .*{reason}"):
+        from_labels({"route": ROUTE, "headers": header})
+
+
+@pytest.mark.parametrize("headers", [["A: b\nC: d"], {"A": "b\r\nC: d"}])
+def test_a_value_cannot_hold_a_second_header(headers):
+    with pytest.raises(InvalidInstance, match="line break"):
+        announce("web", port=80, headers=headers)
+    with pytest.raises(InvalidServiceFile, match="line break"):
+        from_file({"headers": headers})
+
+
+@pytest.mark.parametrize("form", ["\n  A: b\n  C: {}", "\n  - A: b\n  - 'C: {}'", " |\n  A: b\n  C: {}\n"])
+def test_a_service_file_takes_headers_as_a_mapping_a_list_or_lines(form):
+    policy = "img-src data:; script-src https:;"
+    [definition] = read_services(f"service: web\naddress: h:80\nheaders:{form.format(policy)}".encode())
+    assert plan_of(definition, Settings(), {}).instance.headers == ("A: b", f"C: {policy}")
+
+
+def test_every_source_sets_the_same_exemptions():
+    password, typed = password_entry(b"team:5f0c"), " /webhooks/ , ::ffff:10.0.0.7,/.well-known,"
+    expected = Access((), (password,), ("/.well-known", "/webhooks", "10.0.0.7"))
+    labels = {"kvstore.password": password, "kvstore.no-password": typed, "kvstore.web.route": ROUTE}
+    instance = announce("web", port=80, site_password=password, no_password=typed.split(",")).instance
+    assert instance.access == expected == read_labels(labels, "kvstore.web.").instance.access
+    assert from_file({"site-password": password, "no-password": typed}).access == expected
+    assert (
+        read_labels(labels | {"kvstore.web.no-password": ""}, "kvstore.web.").instance.access.no_password
+        == ()
+    )
+    assert decode(instance.key, encode(instance)).access == expected
+    # Version 0.9.0 sends no requests to an instance whose `access` has any other field.
+    assert json.loads(encode(instance))["access"].keys() == {"state", "allow", "passwords"}
 
 
 @pytest.mark.parametrize("seconds", [0, -1, float("inf"), float("nan")])
@@ -112,7 +184,7 @@ def test_an_invalid_python_argument_is_named(seconds):
 def test_options_are_stored_only_if_they_are_set():
     assert decode(WITH_OPTIONS.key, encode(WITH_OPTIONS)) == WITH_OPTIONS
     assert b"route_options" not in encode(WITHOUT_OPTIONS)
-    newer = json.loads(encode(WITHOUT_OPTIONS)) | {"route_options": {"compress": True}}
+    newer = json.loads(encode(WITHOUT_OPTIONS)) | {"route_options": {"later": True}}
     assert decode(WITHOUT_OPTIONS.key, json.dumps(newer).encode()) == WITHOUT_OPTIONS
 
 
@@ -124,6 +196,9 @@ def test_options_are_stored_only_if_they_are_set():
         {"response_timeout_ms": -1},
         {"response_timeout_ms": True},
         {"redirect_to": "a\r\nX: y"},
+        {"headers": ["A: b\r\nX: y"]},
+        {"headers": ["Content-Length: 1"]},
+        {"headers": "A: b"},
     ],
 )
 def test_routers_reject_invalid_stored_options(stored):

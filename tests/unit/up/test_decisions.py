@@ -7,6 +7,7 @@ import pytest
 from kvstore.up.decisions import (
     ANNOUNCER,
     HUNG_S,
+    INTERRUPT,
     KILL,
     MAX_DELAY_S,
     MEMBER,
@@ -26,8 +27,8 @@ READY = {"READY": "1", "STATUS": ""}
 STEP_S = 0.5
 
 
-def running():
-    supervision = Supervision(PARTS, False, print)
+def running(has_stop_delay=False):
+    supervision = Supervision(PARTS, False, print, has_stop_delay)
     while actions := supervision.actions(0):
         for _, name in actions:
             supervision.heard(name, READY, 0)
@@ -110,6 +111,36 @@ def test_neither_a_hung_part_nor_a_slow_one_can_prevent_a_stop():
     assert supervision.actions(HUNG_S[ANNOUNCER]) == [(KILL, ANNOUNCER)]
     supervision.stop("SIGINT")
     assert supervision.actions(11) == [(KILL, MEMBER), (KILL, PROXY)]
+
+
+def test_the_other_parts_outlast_the_stop_delay():
+    supervision = running(has_stop_delay=True)
+    supervision.stop("SIGTERM")
+    for name in (PROXY, ANNOUNCER, MEMBER):
+        assert supervision.actions(1) == [(TERMINATE, name)]
+        assert supervision.actions(1) == []
+        supervision.exited(name, 0, "", 1)
+    assert supervision.is_finished
+
+
+def test_a_second_signal_ends_the_stop_delay_and_a_third_kills():
+    supervision = running(has_stop_delay=True)
+    for expected in (
+        {(TERMINATE, PROXY)},
+        {(INTERRUPT, PROXY), (TERMINATE, ANNOUNCER)},
+        {(KILL, name) for name in PARTS},
+    ):
+        supervision.stop("SIGTERM")
+        assert set(supervision.actions(1)) == expected
+
+
+def test_a_restart_that_keeps_the_ports_skips_the_stop_delay():
+    supervision = running(has_stop_delay=True)
+    supervision.add(PROXY)
+    assert supervision.actions(1) == [(INTERRUPT, PROXY)]
+    supervision = running(has_stop_delay=True)
+    supervision.stop("SIGHUP")
+    assert set(supervision.actions(1)) == {(INTERRUPT, PROXY), (TERMINATE, ANNOUNCER)}
 
 
 def test_new_settings_stop_the_announcer_before_the_member_and_spare_the_proxy():

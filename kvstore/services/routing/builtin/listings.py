@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from kvstore.services.routing.builtin.balance import LoadBalancer, Rotation, difference
 from kvstore.services.routing.builtin.holding.listed import EVERY_ROUTE, ListedRoutes, Phase, RouteState
+from kvstore.services.routing.builtin.rewriting.added_headers import common_headers
 from kvstore.services.routing.builtin.route_options import RouteOptions
 from kvstore.services.routing.builtin.upstreams import Upstream
 from kvstore.shared.candidates import Candidates, candidates, covering_routes, with_stored_rules
@@ -34,6 +35,9 @@ class Audience:
         self.rotation = rotation
         has_options = may_have_options and any(instance.has_route_options for instance in chosen.instances)
         self.options = RouteOptions(service, chosen.instances, route) if has_options else None
+        self.headers = (
+            common_headers(chosen.instances) if has_options else ()
+        )  # for the proxy's own responses
 
 
 class Gate:
@@ -74,6 +78,9 @@ class Listings:
         self._private_count = 0  # of the instances that have access rules
         self._stored_rules: Mapping[str, RouteRules] = {}
         self._gates: dict[str, Gate] = {}  # by route; computed on demand
+        self._last_headers: dict[
+            str, tuple[str, ...]
+        ] = {}  # of the instance that last left each listed route
         self.has_rules = False  # If it is False, every route is public.
 
     def set_stored_rules(self, stored: Mapping[str, RouteRules]) -> None:
@@ -100,6 +107,10 @@ class Listings:
         self._private_count += len([one for one in added if one.access is not None])
         self._private_count -= len([one for one in removed if one.access is not None])
         self.set_stored_rules(self._stored_rules)
+        for instance in removed:
+            if instance.headers or self._last_headers:
+                for listed in (*instance.routes, EVERY_ROUTE):
+                    self._last_headers[listed] = instance.headers
         self._instances, self._split, self._audiences = list(instances), split, {}
         everyone = candidates(None, instances, split)
         self._everyone = Audience(self._service, everyone, self._balancer.rotation, self._option_count > 0)
@@ -111,6 +122,16 @@ class Listings:
         if phase is not self._service_state.phase:
             self._service_state = RouteState(phase, now)
         return unused
+
+    def headers(self, route: Route | None) -> tuple[str, ...]:
+        """Returns the headers to add to the proxy's own responses. A route without instances keeps its last ones."""
+        audience = self.audience(route)
+        if audience.candidates.instances or not self._last_headers:
+            return audience.headers
+        for listed in [] if route is None else covering_routes(route):
+            if listed in self._last_headers:
+                return self._last_headers[listed]
+        return self._last_headers[EVERY_ROUTE]
 
     def warn_of_dispute(self) -> None:
         """Logs, once per dispute, that a request was not redirected because its instances disagree."""

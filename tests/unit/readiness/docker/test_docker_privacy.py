@@ -38,6 +38,14 @@ def outcome(labels, **fields):
         ({"kvstore.allow": ",".join(f"10.0.0.{n}" for n in range(101))}, "more than 100"),
         ({"kvstore.password": "team:hunter2"}, "kvstore.password: expected USER:sha256-HASH"),
         ({"kvstore.admin.route": "a.example/admin", "kvstore.admin.allow": "10.0.0.1"}, "same access rules"),
+        (
+            {
+                "kvstore.password": f"team:sha256-{0:064}",
+                "kvstore.b.route": "b.example",
+                "kvstore.b.no-password": "/b",
+            },
+            "kvstore.no-password differs from kvstore.b.no-password",
+        ),
     ],
 )
 def test_a_mistake_serves_nothing_and_quotes_no_password(labels, text):

@@ -46,6 +46,7 @@ class ProxyConfig:
     options: Options = field(default_factory=Options)
     state_dir: Path | None = None
     keep_empty_s: float = DEFAULT_KEEP_S
+    stop_delay_s: float = 0.0  # see ProxyServer.delay_stop()
     stop_timeout_s: float = 10.0
     max_header_bytes: int = 16 * 1024
     max_memory_bytes: int = 1 << 30  # for all connections together
