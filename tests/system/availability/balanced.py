@@ -8,8 +8,9 @@ from tests.system.availability.https import HTTPS_PORT, ContainerizedServer
 from tools.launcher.programs import require_program
 from tools.launcher.waiting import until
 
-STOP_DELAY_S = 3
-"""Three times as long as HAProxy needs to notice that /ready fails."""
+STOP_DELAY_S = 14
+"""HAProxy needs 9 to 12 s to notice that /ready fails. With faster checks, the row would pass without any delay, because
+the visitors keep the ordinary drain accepting connections for 6 s."""
 STATS_PORT = 8404
 # Without retries, every connection that HAProxy sends to a closed port fails a request.
 HAPROXY = f"""\
@@ -26,7 +27,7 @@ listen sites
     mode tcp
     bind 127.0.0.1:{HTTPS_PORT}
     option httpchk GET /ready
-    default-server send-proxy check inter 500ms fall 2 rise 2
+    default-server send-proxy check inter 3s fall 4 rise 1
 """
 
 

@@ -47,7 +47,7 @@ stopped. Restarts, crashes and successful deployments happen {ROUNDS} times in a
 again if the proxy refuses its stream unprocessed. gunicorn has {GUNICORN_WORKERS} workers for both groups. Hosts with \
 systemd boot in `systemd-nspawn`, run the supplied unit, and have one replica each. They are \
 [upgraded](../how-to/upgrade.md) with pip, and each visitor stays with one host, also while that host restarts. \
-HAProxy forwards TCP without retries, and checks `/ready` twice per second.
+HAProxy forwards TCP without retries, and needs up to 12 s to notice that `/ready` fails.
 - **`kvctl deploy`** applies the [tutorial's file](../tutorials/deploy.md#deploy-replicas-with-compose), unchanged \
 except for its hosts. Traefik only observes it. The three hosts are network namespaces, each with a Docker engine and \
 `kvctl up`, and a pipe replaces SSH. Each request goes to the proxy of a random host, except to one that is rebooting.
