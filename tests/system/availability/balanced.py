@@ -9,8 +9,8 @@ from tools.launcher.programs import require_program
 from tools.launcher.waiting import until
 
 STOP_DELAY_S = 14
-"""HAProxy needs 9 to 12 s to notice that /ready fails. With faster checks, the row would pass without any delay, because
-the visitors keep the ordinary drain accepting connections for 6 s."""
+"""HAProxy needs 9 to 12 s to notice that /ready fails. With faster checks, the row would pass without any delay,
+because the visitors keep the ordinary drain accepting connections for 6 s."""
 STATS_PORT = 8404
 # Without retries, every connection that HAProxy sends to a closed port fails a request.
 HAPROXY = f"""\
