@@ -43,7 +43,9 @@ def test_early_interrupt_ends_kvctl_without_a_traceback(command, module):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("flags", [[], ["--max-recv-bytes=99"]], ids=["fast path", "click and client"])
+@pytest.mark.parametrize(
+    "flags", [["--dial-timeout=9s"], ["--max-recv-bytes=99"]], ids=["fast path", "click and client"]
+)
 async def test_interrupt_while_a_request_waits(flags):
     async def interrupts(peer):
         await peer.greet()

@@ -1,0 +1,1 @@
+"""Runs the simplest commands, without TLS or a login, and without loading protobuf or the client."""
