@@ -110,7 +110,11 @@ class LongKeyReader:
                 raise LongKeys
             else:
                 leaves: Any = tree_entries(txn, self._table(), db_key, start)  # `txn` returns bytes
-                yield from leaves
+                for leaf in leaves:
+                    key: bytes = leaf[0]
+                    yield leaf
+                    if end is not None and key >= end:
+                        return  # otherwise the caller would fill its batch with keys that it discards
 
     def verify_root(self, txn: Any, place: bytes) -> None:
         """Verifies that the root at a place has a tree."""
