@@ -16,10 +16,10 @@ from benchmarks.cases.watches.watchers import Watcher, expected_events, running,
 from benchmarks.cases.watches.writer import writer_for
 from benchmarks.proxy_training import train_proxy
 from kvstore import log
+from kvstore.catalog.instance import Instance
 from kvstore.client import Client, Compare, Op
 from kvstore.member.settings import config
 from kvstore.services.readiness.registration import Registration
-from kvstore.shared.instance import Instance
 from tools.launcher.cluster import new_cluster
 from tools.launcher.process import Programs
 

@@ -13,10 +13,10 @@ import time
 from collections.abc import Iterator, Mapping
 from random import Random
 
+from kvstore.catalog.instance import Instance, State, drain_key, drain_value, encode
+from kvstore.catalog.routes import CLAIM_VALUE, claim_key, parse_route
+from kvstore.catalog.shares import TrafficSplit, encode_share, share_key
 from kvstore.member.console.history import INTERVAL_S, KEPT, History
-from kvstore.shared.instance import Instance, State, drain_key, drain_value, encode
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
-from kvstore.shared.shares import TrafficSplit, encode_share, share_key
 
 SERVICES = {
     "api-gateway": 6,

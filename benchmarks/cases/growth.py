@@ -16,8 +16,8 @@ from benchmarks.harness.bench import Bench, client_of
 from benchmarks.harness.load import LoadFailed
 from benchmarks.reports import sections
 from benchmarks.reports.figures import ETCD, KVSTORE, Figure
+from kvstore.catalog.instance import Instance, encode
 from kvstore.client import Client, Op
-from kvstore.shared.instance import Instance, encode
 from tools.launcher.cluster import Member
 from tools.launcher.ports import free_ports
 from tools.launcher.programs import clean_environment, program_path

@@ -1,4 +1,4 @@
-"""Backup, restore and migration. Snapshots use etcd's database format (kvstore/etcd_db).
+"""Backup, restore and the takeover from etcd. Snapshots use etcd's database format (kvstore/etcd_db).
 
 New data directories
   restore.py           creates one from a snapshot or an archive, for `kvctl snapshot restore`
@@ -23,12 +23,4 @@ Taking over from etcd, in its data directory
   follow_etcd.py       copies etcd's log until etcd has stopped
   replay_etcd.py       translates the entries of that log
   verify_etcd/         compares the copy with etcd's database, and checks the entries that the database lacks
-
-Migration from a running cluster, for `kvctl migrate`
-  live.py              copies, follows and compares
-  live_auth.py         copies and compares users and roles
-  live_successor.py    verifies that the source would forward its clients to the target
-  migration_stores.py  sends the requests to the source and the target
-  journal.py           records the progress in a file
-  mirror.py            continuously copies a prefix, for `kvctl make-mirror`
 """

@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from urllib.parse import urlsplit
 
+from kvstore.catalog.instance import format_time
 from kvstore.member.archive.format import read_keys
 from kvstore.member.archive.layout import FORMAT_1_ID, HISTORY_ID, History, Span
 from kvstore.member.archive.repository import CatalogEntry, Repository
 from kvstore.member.archive.stores import StoreFailed, open_store, redacted
-from kvstore.shared.instance import format_time
 
 Progress = Callable[[int, int], object]
 """Called with (bytes done, total bytes)."""

@@ -15,9 +15,9 @@ from kvstore.backup.archive import (
     count_reads,
     store_errors,
 )
+from kvstore.catalog.instance import format_time
 from kvstore.member.archive.layout import History
 from kvstore.member.archive.repository import BadFile, CatalogEntry, Repository
-from kvstore.shared.instance import format_time
 
 
 def verify(archive: Archive, progress: Progress) -> tuple[list[CatalogEntry], list[str]]:

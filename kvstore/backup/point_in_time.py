@@ -31,13 +31,13 @@ from kvstore.backup.archive import (
     store_errors,
 )
 from kvstore.backup.archive_replay import Diverged, Replay
+from kvstore.catalog.instance import format_time
 from kvstore.member.archive.layout import Base, File, History
 from kvstore.member.archive.repository import BadFile, CatalogEntry, Repository
 from kvstore.member.commands import FromNewerMember
 from kvstore.member.snapshot import export_process
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.storage.disk_room import lmdb_errors
-from kvstore.shared.instance import format_time
 
 LOOKAHEAD_FILES: Final = 20
 """The checksum of a state is recorded once the leader has flushed that state, which takes up to 5 seconds or 10

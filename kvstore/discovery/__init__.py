@@ -8,8 +8,8 @@ Both also work with a plain `with` in applications that have no event loop. `kvc
 same for applications in any language.
 """
 
+from kvstore.catalog.instance import Instance, InvalidInstance
 from kvstore.discovery.announce import announce
 from kvstore.discovery.instances import Instances, NobodyReady
-from kvstore.shared.instance import Instance, InvalidInstance
 
 __all__ = ["Instance", "Instances", "InvalidInstance", "NobodyReady", "announce"]

@@ -7,8 +7,8 @@ from __future__ import annotations
 import asyncio
 import os
 
+from kvstore.services.readiness.listening_sockets import listening_inodes, socket_descriptors
 from kvstore.shared.backoff import Backoff
-from kvstore.shared.system.listening_sockets import listening_inodes, socket_descriptors
 
 CHECK_S = 0.05
 """Seconds between checks that a listening socket is still open. Each check is one system call."""

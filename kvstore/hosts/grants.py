@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from kvstore.catalog.instance import ROOT
+from kvstore.catalog.routes import ROUTES_ROOT
 from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
-from kvstore.shared.instance import ROOT
-from kvstore.shared.routes import ROUTES_ROOT
 
 
 class Grant(NamedTuple):

@@ -13,7 +13,7 @@ import socket
 import time
 from collections.abc import Mapping, Sequence
 
-from kvstore.shared.instance import join_address
+from kvstore.catalog.instance import join_address
 from kvstore.shared.system import listening, sd_notify
 
 RELEASE_S = 2.0

@@ -8,9 +8,9 @@ import socket
 from collections.abc import Mapping
 from typing import Any
 
+from kvstore.catalog.address_guard import RUN_VARIABLE
 from kvstore.hosts.records import HostsError
 from kvstore.shared.path_checks import exists
-from kvstore.shared.system.address_guard import RUN_VARIABLE
 from kvstore.up import confinement, introduction, layout, membership, ports, unit_identities
 from kvstore.up.directory import HostDirectory
 from kvstore.up.kinds import Host, identify

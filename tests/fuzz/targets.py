@@ -8,6 +8,7 @@ import dns.message
 import yaml
 from hpack import Encoder
 
+from kvstore.catalog import instance
 from kvstore.cli.commands import txn_parser
 from kvstore.cli.failures import CommandFailed
 from kvstore.etcd_db import wal as etcd_wal
@@ -27,7 +28,6 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.etcdlog_pb2 import Entry as EtcdEntry
 from kvstore.services.readiness.files.service_file import InvalidServiceFile, read_services
 from kvstore.services.routing.dns_zone import Zone
-from kvstore.shared import instance
 from kvstore.transport.wire.frames import ConnectionFault
 from kvstore.transport.wire.headers import HeadReader
 from raft import messages as m

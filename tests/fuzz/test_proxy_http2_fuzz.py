@@ -19,7 +19,7 @@ import pytest
 import uvloop
 
 from kvstore.services.certificates.context import offer_http2
-from kvstore.services.routing.builtin.certificates import Certificates
+from kvstore.services.proxy.certificates import Certificates
 from tests.fuzz.http_reference import Incomplete, Malformed, Reader
 from tests.fuzz.proxy_input import CASE_S, SEED, SMUGGLED, WORDS, fragments, send
 from tests.support.depth import scaled

@@ -2,8 +2,8 @@
 
 import asyncio
 
+from kvstore.catalog.instance import decode, prefix
 from kvstore.client import Client
-from kvstore.shared.instance import decode, prefix
 from tools.launcher.waiting import until
 
 WAIT_S = 30.0

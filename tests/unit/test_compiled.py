@@ -37,9 +37,7 @@ def test_modules_on_the_path_of_a_put_are_compiled(compiled):
 def test_the_proxy_has_a_library_that_members_do_not_load(monkeypatch):
     monkeypatch.chdir(ROOT)
     for library in setup.PATTERNS:
-        is_proxy = {
-            path.startswith("kvstore/services/routing/builtin/") for path in setup.library_sources(library)
-        }
+        is_proxy = {path.startswith("kvstore/services/proxy/") for path in setup.library_sources(library)}
         assert is_proxy == {library == "kvproxy"}
 
 

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from time import time
 
+from kvstore.catalog.shares import TrafficSplit, encode_share, share_key
 from kvstore.client import Client, ClientError
-from kvstore.shared.shares import TrafficSplit, encode_share, share_key
 from tools.demo.hops import Hops, time_of_line
 from tools.demo.load import RequestLoad, WriteLoad, stored_writes
 from tools.demo.proxies import ROUTE, SERVICE, Proxy, start_all

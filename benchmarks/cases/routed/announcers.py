@@ -11,6 +11,7 @@ import random
 from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import PUT
 from benchmarks.reports.figures import KVSTORE
+from kvstore.catalog.instance import Instance, encode
 from kvstore.client.rpc.methods import ANNOUNCE, LEASE_GRANT, LEASE_KEEP_ALIVE, LEASE_REVOKE
 from kvstore.pb.etcdserverpb_pb2 import (
     LeaseGrantRequest,
@@ -20,7 +21,6 @@ from kvstore.pb.etcdserverpb_pb2 import (
     PutRequest,
 )
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse, KeepAlive, Withdraw
-from kvstore.shared.instance import Instance, encode
 
 KEEP_ALIVE = AnnounceRequest(keep_alive=KeepAlive()).SerializeToString()
 WITHDRAW = AnnounceRequest(withdraw=Withdraw()).SerializeToString()

@@ -14,7 +14,7 @@ import uvloop
 
 from benchmarks.cases.routed.announcers import Announcer, announcer
 from benchmarks.harness.raw_client import RawConnection
-from kvstore.shared.instance import Instance
+from kvstore.catalog.instance import Instance
 
 SERVICE = "crowd"
 STREAMS_PER_CONNECTION = 100

@@ -7,6 +7,7 @@ import contextlib
 
 import click
 
+from kvstore.catalog.instance import InvalidInstance, check_routes
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import DURATION, PERCENT, Command, Settings, flag, switch
 from kvstore.cli.signals import stopping
@@ -14,7 +15,6 @@ from kvstore.services.deployment.releases import run
 from kvstore.services.deployment.releases.errors import DeployFailed
 from kvstore.services.deployment.releases.plan import Action, Request
 from kvstore.services.deployment.releases.progress import WORKER_S
-from kvstore.shared.instance import InvalidInstance, check_routes
 from kvstore.shared.notation import printable, printable_lines
 
 EXAMPLES = """\b

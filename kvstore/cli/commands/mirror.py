@@ -14,8 +14,8 @@ from kvstore.cli.process import as_bytes
 from kvstore.cli.system_keys import SystemKeys, include_flag
 
 if TYPE_CHECKING:
-    from kvstore.backup.mirror import Mirror
     from kvstore.client import Client
+    from kvstore.migration.mirror import Mirror
 
 COUNT_INTERVAL_S = 30.0
 
@@ -94,9 +94,9 @@ def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any)
         "--dest-user",
         **{name: flags[f"dest_{name}"] for name in DEST_NAMES},
     )
-    from kvstore.backup.migration_stores import MigrationFailed
-    from kvstore.backup.mirror import Mirror
     from kvstore.cli.run import wait_for_server, with_client
+    from kvstore.migration.migration_stores import MigrationFailed
+    from kvstore.migration.mirror import Mirror
 
     async def run(source: Client) -> None:
         async with destination.client() as target:

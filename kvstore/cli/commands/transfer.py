@@ -13,7 +13,7 @@ import click
 from kvstore import client as aio
 from kvstore.backup import guarded_writes
 from kvstore.backup.guarded_writes import Change, Outcome, throttled
-from kvstore.cli import review
+from kvstore.cli import key_files, review
 from kvstore.cli.commands.import_limits import check_quotas, oversized_keys
 from kvstore.cli.failures import INVALID_INPUT, CommandFailed
 from kvstore.cli.inputs import read_input
@@ -25,7 +25,6 @@ from kvstore.cli.run import with_client, write
 from kvstore.cli.system_keys import SystemKeys, include_flag, is_system_key
 from kvstore.client.requests import prefix_end
 from kvstore.client.rpc.paging import PageSize, read_pages
-from kvstore.shared import key_files
 from kvstore.shared.system.durable import new_file
 from kvstore.shared.text_files import DATA_BYTES_MAX
 

@@ -6,8 +6,8 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore import errors
+from kvstore.member.protobuf_fields import LENGTH_DELIMITED, end_of_field, read_varint
 from kvstore.shared.memory_budget import MemoryBudget
-from kvstore.shared.protobuf_fields import LENGTH_DELIMITED, end_of_field, read_varint
 
 UNCHECKED_FRACTION: Final = 512
 """A request of up to this fraction of the memory limit is not scanned. An empty comparison takes two bytes, and about

@@ -20,6 +20,9 @@ from typing import Final, NamedTuple
 
 from aiohttp import web
 
+from kvstore.catalog.instance import check_name, prefix
+from kvstore.catalog.routes import ROUTES_ROOT
+from kvstore.catalog.shares import TrafficSplit, decode_share, share_key
 from kvstore.member.console.route_report import StoredService, claims_report
 from kvstore.member.http.connection import connection_of
 from kvstore.member.http.gateway import Gateway, Refused, metadata_of
@@ -30,9 +33,6 @@ from kvstore.pb.etcdserverpb_pb2 import RangeRequest, RangeResponse
 from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.pb.readiness_pb2 import Router, RoutersRequest, RoutersResponse
 from kvstore.rpc import Status
-from kvstore.shared.instance import check_name, prefix
-from kvstore.shared.routes import ROUTES_ROOT
-from kvstore.shared.shares import TrafficSplit, decode_share, share_key
 
 type _Range = tuple[bytes, bytes | None]
 

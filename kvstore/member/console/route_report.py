@@ -9,20 +9,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from kvstore.pb.mvccpb_pb2 import KeyValue
-from kvstore.pb.readiness_pb2 import Router
-from kvstore.shared.candidates import Candidates, candidates, listed_routes, route_candidates
-from kvstore.shared.instance_table import InstanceTable, Item
-from kvstore.shared.route_summary import access_of
-from kvstore.shared.routes import ROUTES_ROOT, claims_prefix, read_table
-from kvstore.shared.shares import TrafficSplit, has_share, share_key
-from kvstore.shared.shifts import (
+from kvstore.catalog.candidates import Candidates, candidates, listed_routes, route_candidates
+from kvstore.catalog.instance_table import InstanceTable, Item
+from kvstore.catalog.route_summary import access_of
+from kvstore.catalog.routes import ROUTES_ROOT, claims_prefix, read_table
+from kvstore.catalog.shares import TrafficSplit, has_share, share_key
+from kvstore.catalog.shifts import (
     needs_weights,
     router_refusal,
     shift_refusal,
     shift_warnings,
     split_deviation,
 )
+from kvstore.pb.mvccpb_pb2 import KeyValue
+from kvstore.pb.readiness_pb2 import Router
 
 WORK_MAX: Final = 100_000
 """The limit on the number of routes in a report, multiplied by the number of instances. It takes about a second."""

@@ -9,9 +9,9 @@ import threading
 from collections import Counter
 from collections.abc import Mapping
 
+from kvstore.catalog.instance import ROOT, State
+from kvstore.catalog.instance_table import InstanceTable, Item
 from kvstore.pb.mvccpb_pb2 import KeyValue
-from kvstore.shared.instance import ROOT, State
-from kvstore.shared.instance_table import InstanceTable, Item
 
 REMEMBERED_S = 24 * 3600.0
 

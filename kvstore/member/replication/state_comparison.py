@@ -33,7 +33,7 @@ from kvstore.member.replication.driver import Driver
 from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, AlarmType
-from kvstore.quorum import can_spare
+from kvstore.shared.quorum import can_spare
 from raft import membership
 
 EVERY_S: Final = 30.0

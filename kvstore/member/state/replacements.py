@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable
 from typing import Final
 
+from kvstore.catalog import instance
 from kvstore.hosts.records import STATUSES
-from kvstore.shared import instance
 
 INSTANCES_PER_REPLACEMENT: Final = 6
 """A service needs one replacement for this many instances. If the other instances are only cut off from the store, the

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable, Sequence, Set
 from dataclasses import replace
 
+from kvstore.catalog.routes import RouteTable
 from kvstore.client import Client
 from kvstore.services.certificates.feed import CertificateFeed, Mirror
 from kvstore.services.certificates.issuer import Issuer, wall_clock_ms
@@ -18,7 +19,6 @@ from kvstore.services.certificates.status import Status, status_of
 from kvstore.services.certificates.supplied import SuppliedCertificates
 from kvstore.services.certificates.worker_process import AuthoritySettings, WorkerProcess
 from kvstore.services.certificates.write_back import WriteBack
-from kvstore.shared.routes import RouteTable
 
 WRONG_SECRET = (
     "the private keys in the store are encrypted with another secret: give this proxy the --secret-file of the other "

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.routes import Route, RouteTable
 from kvstore.services.certificates.records import is_certifiable
-from kvstore.shared.instance import Instance
-from kvstore.shared.routes import Route, RouteTable
 
 
 def is_plain_host(host: str, routes: RouteTable, services: Mapping[str, Sequence[Instance]]) -> bool:

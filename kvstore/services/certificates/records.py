@@ -24,7 +24,7 @@ from dataclasses import dataclass, field, fields
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from kvstore.shared.instance import format_time
+from kvstore.catalog.instance import format_time
 
 ROOT = "/kvstore/certificates/"
 VERSION = 1

@@ -6,7 +6,7 @@ import contextlib
 import json
 from collections.abc import Mapping
 
-from kvstore.shared.instance import (
+from kvstore.catalog.instance import (
     ROOT,
     Instance,
     InvalidInstance,

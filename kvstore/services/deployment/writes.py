@@ -6,13 +6,13 @@ import contextlib
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from kvstore.catalog.instance import Instance, drain_key, drain_value, prefix, service_from_key
+from kvstore.catalog.shares import encode_share, share_key
 from kvstore.client import Client, Compare, KeyValue, LeaseNotFound, Op
 from kvstore.services.deployment.confirmations import RECONNECT_S
 from kvstore.services.deployment.decision import Swap
 from kvstore.services.deployment.names import aliases_of
 from kvstore.services.deployment.observation import HELD_BACK
-from kvstore.shared.instance import Instance, drain_key, drain_value, prefix, service_from_key
-from kvstore.shared.shares import encode_share, share_key
 
 GROUP_SIZE = 60
 """The operations in one nested transaction. By default, the store allows 128 along each path through the nesting, so

@@ -1,4 +1,4 @@
-"""Writes and removes the notes of crashed commands (kvstore/shared/crash_notes.py).
+"""Writes and removes the notes of crashed commands (kvstore/catalog/crash_notes.py).
 
 Invariant: a claim keeps a note only while no instance that lists its route has been ready since the crash. A note is
 written only if no such instance is stored as ready, and each instance removes the notes after it has become ready. A
@@ -11,6 +11,9 @@ import asyncio
 import contextlib
 import logging
 
+from kvstore.catalog.crash_notes import Crash, read_crash, with_crash
+from kvstore.catalog.instance import Instance, prefix
+from kvstore.catalog.routes import claim_key, claims_prefix, parse_route
 from kvstore.client import Client, ClientError
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import LeaseNotFound, PermissionDenied
@@ -18,9 +21,6 @@ from kvstore.client.results import KeyValue
 from kvstore.services.readiness.stored import load
 from kvstore.services.readiness.terms import WITHDRAW_TIMEOUT_S
 from kvstore.shared.backoff import Backoff
-from kvstore.shared.crash_notes import Crash, read_crash, with_crash
-from kvstore.shared.instance import Instance, prefix
-from kvstore.shared.routes import claim_key, claims_prefix, parse_route
 
 FIRST_RETRY_S, MAX_RETRY_S = 1.0, 30.0  # the backoff after a failure to remove notes
 

@@ -1,4 +1,4 @@
-"""Keeps the store's record of a route's access rules (shared/route_rules.py) equal to those of its live instances.
+"""Keeps the store's record of a route's access rules (catalog/route_rules.py) equal to those of its live instances.
 
 Only the announcers of instances with rules or with allow=all take part. All of them derive the same record from the
 service's keys, so replicas with different rules do not overwrite each other. An announcer reads those keys only while
@@ -11,14 +11,14 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from kvstore.catalog.candidates import route_candidates
+from kvstore.catalog.instance import Instance, prefix
+from kvstore.catalog.route_rules import RouteRules, combined_rules, encode_rules
+from kvstore.catalog.routes import Route, RouteTable, read_table, rules_key
+from kvstore.catalog.shares import TrafficSplit, has_share
 from kvstore.client.compare import Compare, Op
 from kvstore.client.recipes.own_keys import wait_event
 from kvstore.services.readiness.stored import load
-from kvstore.shared.candidates import route_candidates
-from kvstore.shared.instance import Instance, prefix
-from kvstore.shared.route_rules import RouteRules, combined_rules, encode_rules
-from kvstore.shared.routes import Route, RouteTable, read_table, rules_key
-from kvstore.shared.shares import TrafficSplit, has_share
 
 if TYPE_CHECKING:
     from kvstore.client import Client

@@ -18,12 +18,12 @@ import contextlib
 import logging
 from dataclasses import replace
 
+from kvstore.catalog.instance import Instance, encode
 from kvstore.client import Client, ClientError, Compare, LeaseSession, Op, RangeResult
 from kvstore.client.errors import InstanceTaken, LeaseNotFound, PermissionDenied
-from kvstore.services.readiness.retry_backoff import RetryBackoff
 from kvstore.services.readiness.taken_names import FreeName, SharedName, holder, name_taken_error, until_free
 from kvstore.services.readiness.terms import LINGERING, WITHDRAW_TIMEOUT_S, Terms, log_announced
-from kvstore.shared.instance import Instance, encode
+from kvstore.services.retry_backoff import RetryBackoff
 
 RECONNECT_CHECK_S = 10.0
 """Seconds between calls of `on_connected`, because the client does not report when it reconnects."""

@@ -13,11 +13,11 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
+from kvstore.catalog.instance import Instance, InvalidInstance, State, decode, encode
 from kvstore.client import Client, ClientError
 from kvstore.client.errors import PermissionDenied
 from kvstore.client.threads.cancellation import race
 from kvstore.services.readiness.registration import Registration
-from kvstore.shared.instance import Instance, InvalidInstance, State, decode, encode
 from kvstore.shared.system import local_instances
 
 CHECK_S = 0.25

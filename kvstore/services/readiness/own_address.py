@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
+from kvstore.catalog.instance import LOOPBACK, is_loopback
 from kvstore.client.threads.event_loop import in_thread, look_up
-from kvstore.shared.instance import LOOPBACK, is_loopback
 
 _ANY_PORT = 9
 

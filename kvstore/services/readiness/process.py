@@ -18,7 +18,7 @@ import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from kvstore.shared.system.process_group import ProcessGroup
+from kvstore.services.readiness.process_group import ProcessGroup
 
 _SIGNAL_NAMES = {member.value: member.name for member in signal.Signals}
 

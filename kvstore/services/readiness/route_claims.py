@@ -1,4 +1,4 @@
-"""Claims an instance's routes for its service, and keeps the claims alive (kvstore/shared/routes.py).
+"""Claims an instance's routes for its service, and keeps the claims alive (kvstore/catalog/routes.py).
 
 A claim is a key that reserves a route for a service. It is created only while the instance is ready, so that a service
 that is still starting takes no requests from a working service. From then on, the route must outlive any one instance.
@@ -24,6 +24,9 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from weakref import WeakValueDictionary
 
+from kvstore.catalog.instance import Instance, prefix
+from kvstore.catalog.route_rules import combined_rules
+from kvstore.catalog.routes import CLAIM_VALUE, MAX_ROUTES, Route, claim_key, claims_prefix, parse_route
 from kvstore.client import Client
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import LeaseNotFound, PermissionDenied
@@ -31,11 +34,8 @@ from kvstore.client.recipes.own_keys import wait_event
 from kvstore.client.results import KeyValue
 from kvstore.client.threads.cancellation import race
 from kvstore.services.readiness.kept_rules import keep_rules
-from kvstore.services.readiness.retry_backoff import RetryBackoff
 from kvstore.services.readiness.stored import load, load_owners
-from kvstore.shared.instance import Instance, prefix
-from kvstore.shared.route_rules import combined_rules
-from kvstore.shared.routes import CLAIM_VALUE, MAX_ROUTES, Route, claim_key, claims_prefix, parse_route
+from kvstore.services.retry_backoff import RetryBackoff
 
 CLAIM_TTL_S = 600
 """How long a service keeps its routes without an instance. It covers a redeployment or a reboot."""

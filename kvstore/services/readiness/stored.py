@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from kvstore.shared.instance_table import InstanceTable, Item
-from kvstore.shared.routes import ROUTES_ROOT, Route, RouteTable, read_table
+from kvstore.catalog.instance_table import InstanceTable, Item
+from kvstore.catalog.routes import ROUTES_ROOT, Route, RouteTable, read_table
 
 if TYPE_CHECKING:
     from kvstore.client import Client, View

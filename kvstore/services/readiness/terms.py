@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
+from kvstore.catalog.instance import Instance
 from kvstore.client.endpoints import Endpoint
-from kvstore.shared.instance import Instance
 
 WITHDRAW_TIMEOUT_S: Final = 1.0
 LINGERING: Final = "the announcer has stopped; waiting for its successor"

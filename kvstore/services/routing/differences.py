@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from itertools import compress, count
 from operator import is_not
 
-from kvstore.shared.instance import Instance
+from kvstore.catalog.instance import Instance
 
 
 def changed_slices(before: Sequence[Instance], after: Sequence[Instance]) -> tuple[slice, slice]:

@@ -16,11 +16,11 @@ from collections.abc import Mapping, Sequence, Set
 from functools import partial
 from random import Random
 
+from kvstore.catalog.instance import Instance
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.dns_zone import Zone
 from kvstore.services.routing.host_names import at_address, identifier, numeric, with_resolved
 from kvstore.services.routing.service_feed import Update
-from kvstore.shared.instance import Instance
 
 ID_SUFFIX = "._id"
 

@@ -17,8 +17,8 @@ import dns.name
 from dns.rdataclass import IN
 from dns.rdatatype import AAAA, SRV, A, RdataType
 
+from kvstore.catalog.instance import is_loopback, split_address
 from kvstore.services.routing.host_names import canonical_ip
-from kvstore.shared.instance import is_loopback, split_address
 
 RECORD_BYTES_MIN = 16  # an A record with a compressed name
 _HEADER = struct.Struct(">6H")

@@ -9,8 +9,8 @@ import struct
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from kvstore.catalog.instance import join_address
 from kvstore.services.routing.host_names import canonical_ip
-from kvstore.shared.instance import join_address
 
 IDLE_TIMEOUT_S = 10.0  # a TCP connection is closed after this long without a query
 MAX_CONNECTIONS = 256

@@ -23,9 +23,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 
+from kvstore.catalog.instance import Instance, join_address, split_address
 from kvstore.services.routing.differences import changed_slices, difference
 from kvstore.services.routing.service_feed import Update
-from kvstore.shared.instance import Instance, join_address, split_address
 
 LOOKUP_INTERVAL_S, RETRY_S = 10.0, 1.0
 LOOKUP_TIMEOUT_S = 1.0

@@ -1,7 +1,7 @@
 """Follows the claims to routes, and passes on a new table whenever an owner or stored access rules change.
 
 A *claim* is a key that reserves a route for a service, and the service with the oldest claim is the route's *owner*
-(kvstore/shared/routes.py). An instance *lists* a route if the route is in the instance's `routes` field.
+(kvstore/catalog/routes.py). An instance *lists* a route if the route is in the instance's `routes` field.
 
 An announcer deletes a claim only when no instance lists the route. So if a route's last claim vanishes while an
 instance of the owner still lists the route, the store was probably emptied or restored, and the instance's announcer is
@@ -15,11 +15,11 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 
+from kvstore.catalog.route_rules import RouteRules, decode_rules
+from kvstore.catalog.routes import ROUTES_ROOT, Claim, Route, RouteTable, parse_claim, parse_rules_key
 from kvstore.client import Client
 from kvstore.client.results import Event, KeyValue
 from kvstore.services.prefix_follower import PrefixFollower
-from kvstore.shared.route_rules import RouteRules, decode_rules
-from kvstore.shared.routes import ROUTES_ROOT, Claim, Route, RouteTable, parse_claim, parse_rules_key
 
 log = logging.getLogger(__name__)
 

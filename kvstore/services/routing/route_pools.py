@@ -1,4 +1,4 @@
-"""Presents the candidates of each route (shared/candidates.py) to an external proxy as a service.
+"""Presents the candidates of each route (catalog/candidates.py) to an external proxy as a service.
 
     Directory ─► RoutePools ─► Directory in which routes lead to pools ─► HAProxy, Traefik, templates, xDS, DNS
 
@@ -14,10 +14,10 @@ import math
 import time
 from collections.abc import Sequence, Set
 
+from kvstore.catalog.candidates import candidates
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.routes import InvalidRoute, Route, RouteTable, parse_route
 from kvstore.services.routing.directory import Directory, DirectoryUpdate
-from kvstore.shared.candidates import candidates
-from kvstore.shared.instance import Instance
-from kvstore.shared.routes import InvalidRoute, Route, RouteTable, parse_route
 
 FORMER_POOL_S = 300.0  # the minimum time for which a pool outlives its route, so that a proxy can reload
 

@@ -16,13 +16,13 @@ from collections import deque
 from collections.abc import Set
 from typing import Final
 
+from kvstore.catalog.instance import Instance
 from kvstore.client import Client
 from kvstore.client.errors import PermissionDenied, Unimplemented
 from kvstore.client.rpc.methods import Method
 from kvstore.pb.overview_pb2 import RoutedInstance, RoutedRequest, RoutedResponse
 from kvstore.services.routing.differences import LastInstances
 from kvstore.services.routing.directory import Directory
-from kvstore.shared.instance import Instance
 
 ROUTED: Final = Method("/kvstore.v1.Overview/Routed", RoutedRequest, RoutedResponse)
 INTERVAL_S: Final = 1.0

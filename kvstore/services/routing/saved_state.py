@@ -23,10 +23,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from kvstore.catalog import instance
+from kvstore.catalog.route_rules import decode_rules, encode_rules
+from kvstore.catalog.routes import Claim, RouteTable, parse_route
 from kvstore.services.routing.directory import Directory, DirectoryUpdate
-from kvstore.shared import disk_sync, instance
-from kvstore.shared.route_rules import decode_rules, encode_rules
-from kvstore.shared.routes import Claim, RouteTable, parse_route
+from kvstore.shared import disk_sync
 from kvstore.shared.system.durable import write_file
 from kvstore.shared.system.local_instances import WITHDRAWN
 

@@ -17,9 +17,9 @@ from kvstore.client.results import KeyValue
 from kvstore.client.threads.cancellation import stop
 from kvstore.hosts.records import STATUSES, HostStatus
 from kvstore.pb.readiness_pb2 import AnnounceResponse
-from kvstore.services.readiness.retry_backoff import store_backoff
 from kvstore.services.readiness.stream_keeper import AnnounceStream, StreamKeeper
 from kvstore.services.readiness.stream_machine import State
+from kvstore.services.retry_backoff import store_backoff
 
 TTL_S = 15
 """The seconds after which a silent host counts as absent. A restart takes less."""

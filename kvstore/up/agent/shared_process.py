@@ -8,8 +8,8 @@ import logging
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from kvstore.catalog.instance import is_loopback
 from kvstore.services.readiness.docker.address import Site
-from kvstore.shared.instance import is_loopback
 from kvstore.shared.system import sd_notify
 from kvstore.up.agent.loop import Agent
 from kvstore.up.files import HostFiles

@@ -11,11 +11,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
+from kvstore.catalog.instance import LOOPBACK, is_loopback
 from kvstore.certs.names import CertsError, ip_address
 from kvstore.client import Client, ClientError
 from kvstore.services.readiness.own_address import is_own_address, local_host
 from kvstore.shared.certs_layout import MEMBER_CERT
-from kvstore.shared.instance import LOOPBACK, is_loopback
 from kvstore.transport.tls.source_address import can_send
 from kvstore.up import layout
 from kvstore.up.files import HostFiles

@@ -6,11 +6,11 @@ import re
 import shlex
 from collections.abc import Iterator
 
-from kvstore.shared.candidates import Candidates
-from kvstore.shared.instance import LOOPBACK, Instance
-from kvstore.shared.route_rules import UNREADABLE
-from kvstore.shared.route_summary import access_of
-from kvstore.shared.routes import RouteTable, parse_route, rules_key
+from kvstore.catalog.candidates import Candidates
+from kvstore.catalog.instance import LOOPBACK, Instance
+from kvstore.catalog.route_rules import UNREADABLE
+from kvstore.catalog.route_summary import access_of
+from kvstore.catalog.routes import RouteTable, parse_route, rules_key
 from kvstore.up.report.entries import Entry, release_command
 from kvstore.up.report.facts import Facts
 

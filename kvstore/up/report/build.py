@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Any
 
+from kvstore.catalog.instance import Instance, State
+from kvstore.catalog.routes import Route
 from kvstore.services.certificates.plain_hosts import https_hosts
-from kvstore.shared.instance import Instance, State
-from kvstore.shared.routes import Route
 from kvstore.up.report.access import bypass_problems, unclaimed_rules_warnings
 from kvstore.up.report.backup import backup
 from kvstore.up.report.certificates import add_certificate

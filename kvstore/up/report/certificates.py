@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from kvstore.catalog.instance import format_time
+from kvstore.catalog.routes import Route
 from kvstore.services.certificates.status import error_lines, is_in_use, status_of
-from kvstore.shared.instance import format_time
-from kvstore.shared.routes import Route
 from kvstore.up.report.entries import NOT_SERVED, Entry, Problem
 from kvstore.up.report.facts import Facts
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvstore.shared.routes import Route
+from kvstore.catalog.routes import Route
 from kvstore.up.report.entries import NOT_SERVED, REMOVED, SERVED, UNKNOWN, Entry, Problem
 from kvstore.up.report.facts import Facts, valid_routes
 

@@ -6,7 +6,7 @@ import shlex
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
-from kvstore.shared.route_summary import RouteAccess
+from kvstore.catalog.route_summary import RouteAccess
 
 SERVED, NOT_SERVED, REMOVED, UNKNOWN = "served", "not served", "removed", "unknown"
 SECTIONS = ("parts", "sites", "services", "containers")

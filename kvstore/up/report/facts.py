@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Self
 
+from kvstore.catalog.crash_notes import Crash
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.routes import InvalidRoute, Route, RouteTable, parse_route
+from kvstore.catalog.shares import TrafficSplit
 from kvstore.pb.etcdserverpb_pb2 import KvstoreMemberBehind
 from kvstore.services.certificates.records import Records
-from kvstore.shared.crash_notes import Crash
-from kvstore.shared.instance import Instance
 from kvstore.shared.part_details import AnnouncerDetails, ProxyDetails, SnapshotDetails
-from kvstore.shared.routes import InvalidRoute, Route, RouteTable, parse_route
-from kvstore.shared.shares import TrafficSplit
 from kvstore.up.decisions import ANNOUNCER, MEMBER, PROXY
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from kvstore.shared.candidates import Candidates, candidates
-from kvstore.shared.condition import Condition, condition_of
-from kvstore.shared.instance import NO_ADDRESS, Instance, State
-from kvstore.shared.route_summary import format_percent, percentages
+from kvstore.catalog.candidates import Candidates, candidates
+from kvstore.catalog.condition import Condition, condition_of
+from kvstore.catalog.instance import NO_ADDRESS, Instance, State
+from kvstore.catalog.route_summary import format_percent, percentages
 from kvstore.up.report.entries import Entry, Problem
 from kvstore.up.report.facts import Facts
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import chain
 
-from kvstore.services.routing.builtin.responses import RECENT_S
-from kvstore.shared.instance import Instance, is_only_for_other_host
+from kvstore.catalog.instance import Instance, is_only_for_other_host
+from kvstore.catalog.routes import Route, RouteTable
+from kvstore.services.proxy.responses import RECENT_S
 from kvstore.shared.part_details import RecentResponses
-from kvstore.shared.routes import Route, RouteTable
 from kvstore.up.decisions import PROXY
 from kvstore.up.report.entries import NOT_SERVED, REMOVED, SERVED, Entry, Problem, Traffic
 from kvstore.up.report.facts import Facts, valid_routes

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from kvstore.shared.candidates import route_candidates
-from kvstore.shared.instance import Instance
-from kvstore.shared.routes import Route, RouteTable, claim_key
-from kvstore.shared.shifts import split_deviation
+from kvstore.catalog.candidates import route_candidates
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.routes import Route, RouteTable, claim_key
+from kvstore.catalog.shifts import split_deviation
 from kvstore.up.decisions import PROXY
 from kvstore.up.report.access import add_access
 from kvstore.up.report.entries import NOT_SERVED, REMOVED, SERVED, UNKNOWN, Entry, Problem, release_command

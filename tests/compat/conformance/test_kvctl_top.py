@@ -13,7 +13,7 @@ import time
 
 import pytest
 
-from kvstore.shared.instance import Instance, State, encode
+from kvstore.catalog.instance import Instance, State, encode
 from tests.support.programs import run_kvctl
 from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import clean_environment, program_path

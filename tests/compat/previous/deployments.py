@@ -9,7 +9,7 @@ import itertools
 from fnmatch import fnmatch
 from functools import partial
 
-from kvstore.shared.system.address_guard import RUN_VARIABLE
+from kvstore.catalog.address_guard import RUN_VARIABLE
 from tests.support.fixtures.docker import healthcheck
 from tests.support.routing.compose import ROUTES, Project
 from tests.support.routing.instances import name_responder

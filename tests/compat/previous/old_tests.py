@@ -29,11 +29,19 @@ def area_of(test):
     return SUITES.match(test) and next(area for area, pattern in AREAS.items() if re.search(pattern, test))
 
 
+def import_records_from(suite, package):
+    """Points the suite's imports of the modules that encode keys to the package that has them in a build."""
+    for path in (*suite.glob("tests/**/*.py"), *suite.glob("tools/**/*.py")):
+        pattern = r"kvstore\.(?:shared|catalog)\.(instance|routes|shares)\b"
+        path.write_text(re.sub(pattern, rf"kvstore.{package}.\1", path.read_text()))
+
+
 def failures(build, suite, files, *options):
     """Runs pytest in the tree `suite` on a build, and returns the IDs of the tests and modules that failed."""
     for package in PACKAGES:
         (suite / package).unlink(missing_ok=True)
         (suite / package).symlink_to(build.tree / package)
+    import_records_from(suite, "catalog" if (build.tree / "kvstore/catalog").exists() else "shared")
     # With CI, a missing program is a failure. REQUIRE_ALL would also forbid forked members, which save minutes.
     variables = {"CI": "true", "REQUIRE_ALL": "", "TEST_SERVERS": "kvstore", "SERVER_PROGRAM": ""}
     command = [

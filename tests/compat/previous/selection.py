@@ -16,7 +16,8 @@ PUBLIC_MODULE = re.compile(
     r"kvstore\.(client(\.(sync|errors|recipes))?|discovery(\.announce)?|testing|rpc|pb.*|demo.*"
     r"|cli\.(start|main)"
     # These modules are internal, but only encode or read what is public: keys, RPCs, HTTP/2 and the status.
-    r"|shared\.(instance|routes|shares)|client\.rpc\.methods|transport\.wire\.(frames|messages)|up\.status)"
+    r"|(shared|catalog)\.(instance|routes|shares)"
+    r"|client\.rpc\.methods|transport\.wire\.(frames|messages)|up\.status)"
 )
 
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.catalog.crash_notes import Crash, read_crash, with_crash
 from kvstore.services.readiness.docker.lineage import Origin, claim_value, read_claim
-from kvstore.shared.crash_notes import Crash, read_crash, with_crash
 
 FORMAT_1 = Path(__file__).with_name("crash-note-1.json").read_bytes()
 CRASH = Crash("a", "h1", "the command exited with status 1")

@@ -2,8 +2,8 @@
 
 import pytest
 
+from kvstore.catalog.instance import decode, drain_value, switched_container
 from kvstore.services.deployment.observation import Owner, Record, owner_of
-from kvstore.shared.instance import decode, drain_value, switched_container
 
 KEY, LEASE = b"/kvstore/services/web/h:blue", 7
 INSTANCE = (

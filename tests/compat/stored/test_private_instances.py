@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.catalog.access import Access, password_entry
+from kvstore.catalog.instance import InvalidInstance, State, decode, encode
 from kvstore.services.routing.saved_state import SavedDirectory
-from kvstore.shared.access import Access, password_entry
-from kvstore.shared.instance import InvalidInstance, State, decode, encode
 
 PATH = Path(__file__).parent / "instance-record-2/directory.json"
 KEY = b"/kvstore/services/admin/a"

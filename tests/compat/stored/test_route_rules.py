@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.catalog.access import password_entry
+from kvstore.catalog.route_rules import UNREADABLE, RouteRules, decode_rules, encode_rules
+from kvstore.catalog.routes import read_table
 from kvstore.client.results import KeyValue
 from kvstore.services.routing.saved_state import SavedDirectory
-from kvstore.shared.access import password_entry
-from kvstore.shared.route_rules import UNREADABLE, RouteRules, decode_rules, encode_rules
-from kvstore.shared.routes import read_table
 
 PATH = Path(__file__).parent / "route-rules-1/directory.json"
 VALUE = json.loads(PATH.read_text())["content"]["rules"]["admin/shop.example/admin"].encode()

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from kvstore.services.routing.builtin.clients import MIN_IDLE_S
+from kvstore.services.proxy.clients import MIN_IDLE_S
 from tests.integration.abuse import limited_proxy
 from tests.integration.abuse.limited_proxy import GREEDY, MEMORY_MIB, OTHER
 from tests.support.depth import DEPTH

@@ -7,12 +7,12 @@ import socket
 import threading
 from urllib.parse import quote
 
+from kvstore.catalog.instance import Instance, encode
+from kvstore.catalog.routes import CLAIM_VALUE, claim_key, parse_route
 from kvstore.cli.commands.status.console_server import ConsoleServer
 from kvstore.cli.commands.status.forwarding import Forwarder
 from kvstore.cli.options import Settings
 from kvstore.pb.etcdserverpb_pb2 import LeaseGrantRequest, PutRequest
-from kvstore.shared.instance import Instance, encode
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from tests.support.programs import run_kvctl
 
 TREE = "[...document.querySelectorAll('.tree-name')].map(each => each.textContent).sort().join()"

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.shared.instance import Instance, State, encode
+from kvstore.catalog.instance import Instance, State, encode
 from tests.integration.console.browser import chromium
 from tests.support.programs import run_kvctl
 from tools.launcher.cluster import running_cluster

@@ -5,11 +5,11 @@ from base64 import b64encode
 
 import pytest
 
+from kvstore.catalog.access import Access
+from kvstore.catalog.instance import Instance, encode
+from kvstore.catalog.routes import claim_key, parse_route
 from kvstore.member.console import route_report
 from kvstore.pb.mvccpb_pb2 import KeyValue
-from kvstore.shared.access import Access
-from kvstore.shared.instance import Instance, encode
-from kvstore.shared.routes import claim_key, parse_route
 from tests.integration.console.steps import announce, enable_auth
 from tests.support.http import fetch
 

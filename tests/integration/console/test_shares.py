@@ -2,12 +2,12 @@
 
 import pytest
 
+from kvstore.catalog.access import Access, password_entry
+from kvstore.catalog.instance import ROOT
+from kvstore.catalog.route_rules import RouteRules, encode_rules
+from kvstore.catalog.routes import parse_route, rules_key
+from kvstore.catalog.shares import TrafficSplit, decode_share, encode_share, share_key
 from kvstore.pb.readiness_pb2 import Hint, HintsRequest, RoutersRequest
-from kvstore.shared.access import Access, password_entry
-from kvstore.shared.instance import ROOT
-from kvstore.shared.route_rules import RouteRules, encode_rules
-from kvstore.shared.routes import parse_route, rules_key
-from kvstore.shared.shares import TrafficSplit, decode_share, encode_share, share_key
 from tests.integration.console.steps import announce, enable_auth, kvctl, kvctl_console, log_in, visit
 from tools.launcher.cluster import running_cluster
 from tools.launcher.waiting import wait_for

@@ -6,6 +6,8 @@ import time
 
 import pytest
 
+from kvstore.catalog import instance
+from kvstore.catalog.routes import CLAIM_VALUE, claim_key, parse_route
 from kvstore.client.sync import Client
 from kvstore.services.certificates.records import (
     ROOT,
@@ -18,8 +20,6 @@ from kvstore.services.certificates.records import (
     is_certifiable,
 )
 from kvstore.services.certificates.status import is_in_use, status_of
-from kvstore.shared import instance
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from tests.integration.console.browser import chromium
 from tests.support.programs import run_kvctl
 from tools.launcher.cluster import running_cluster

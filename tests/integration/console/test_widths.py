@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.shared.instance import State
+from kvstore.catalog.instance import State
 from tests.integration.console.steps import WIDTHS, announce, assert_fits, kvctl, visit
 
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(120)]

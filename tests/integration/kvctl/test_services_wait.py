@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from kvstore.shared.instance import Instance, encode
+from kvstore.catalog.instance import Instance, encode
 from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import KVCTL
 

@@ -12,10 +12,10 @@ from dataclasses import replace
 import aiohttp
 import pytest
 
+from kvstore.catalog.address_guard import own_guard
+from kvstore.catalog.instance import Guard, Instance, State, encode
+from kvstore.catalog.routes import CLAIM_VALUE, claim_key, parse_route
 from kvstore.cli.commands.status.console_server import COOKIE, ConsoleServer
-from kvstore.shared.instance import Guard, Instance, State, encode
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
-from kvstore.shared.system.address_guard import own_guard
 from kvstore.up.directory import HostDirectory
 from kvstore.up.unmanaged.certificates import Certificates
 from tests.integration.console.browser import chromium

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 import pytest
 
 from kvstore import client as aio
-from kvstore.backup.live import Migration
 from kvstore.cli.commands import mirror as mirror_command
 from kvstore.client.sync import Client
 from kvstore.hosts.quorum import RESTART_LOCK
 from kvstore.hosts.records import CLUSTER_KEY, PRIVATE
+from kvstore.migration.live import Migration
 from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
 from kvstore.testing import running_member
 from tests.support.programs import run_kvctl

@@ -17,10 +17,10 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.catalog.instance import ROOT
 from kvstore.certs.names import CertsError
 from kvstore.certs.settings import Ports
 from kvstore.shared import context_file
-from kvstore.shared.instance import ROOT
 from kvstore.up.confinement import USER_ID
 from kvstore.up.directory import HostDirectory
 from kvstore.up.status import query

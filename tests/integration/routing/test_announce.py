@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.catalog.instance import Instance, State, encode, prefix
 from kvstore.client import Client
 from kvstore.discovery import announce
 from kvstore.services.readiness.leased import LeaseRegistration
 from kvstore.services.readiness.terms import Terms
-from kvstore.shared.instance import Instance, State, encode, prefix
 from tests.support.routing.announcements import stored, until_stored
 from tools.launcher.ports import free_ports
 from tools.launcher.waiting import until

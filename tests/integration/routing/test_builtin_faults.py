@@ -10,13 +10,13 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from kvstore.catalog.instance import Instance
 from kvstore.client import Client
 from kvstore.discovery import announce
-from kvstore.services.routing.builtin.balance import Algorithm
-from kvstore.services.routing.builtin.ejection import EjectionPolicy
-from kvstore.services.routing.builtin.retry import Fault, RetryBudget
-from kvstore.services.routing.builtin.status import StatusServer
-from kvstore.shared.instance import Instance
+from kvstore.services.proxy.balance import Algorithm
+from kvstore.services.proxy.ejection import EjectionPolicy
+from kvstore.services.proxy.retry import Fault, RetryBudget
+from kvstore.services.proxy.status import StatusServer
 from kvstore.shared.system.listening import listen
 from tests.support.routing import sites
 from tests.support.routing.clients import count_responses, sending_requests

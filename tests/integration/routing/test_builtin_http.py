@@ -9,9 +9,9 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from kvstore.services.routing.builtin.exchange import BUFFER_BYTES
-from kvstore.services.routing.builtin.headers import TrustedProxies
-from kvstore.services.routing.builtin.upstreams import Timeouts
+from kvstore.services.proxy.exchange import BUFFER_BYTES
+from kvstore.services.proxy.headers import TrustedProxies
+from kvstore.services.proxy.upstreams import Timeouts
 from tests.support.routing.instances import local_proxy, name_responder, raw_responder, read_head
 from tools.launcher.routing import http_server
 from tools.launcher.waiting import until

@@ -8,11 +8,11 @@ import re
 
 import pytest
 
+from kvstore.catalog.instance import Instance, encode
+from kvstore.catalog.routes import CLAIM_VALUE, ROUTES_ROOT
 from kvstore.client import Client
 from kvstore.services.readiness import route_claims
 from kvstore.services.readiness.route_claims import RouteClaims
-from kvstore.shared.instance import Instance, encode
-from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT
 from tests.support.pages import ROOT
 from tests.support.programs import run_kvctl
 from tests.support.routing import sites

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import pytest
 from aiohttp import WSMsgType, web
 
-from kvstore.services.routing.builtin.upstreams import Timeouts
+from kvstore.services.proxy.upstreams import Timeouts
 from tests.support.routing.instances import local_proxy
 from tools.launcher.waiting import until
 

@@ -8,10 +8,10 @@ import sys
 
 import pytest
 
+from kvstore.catalog.crash_notes import read_crash
+from kvstore.catalog.instance import prefix
+from kvstore.catalog.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route
 from kvstore.client import Client
-from kvstore.shared.crash_notes import read_crash
-from kvstore.shared.instance import prefix
-from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route
 from tests.support.programs import run_kvctl
 from tools.launcher.programs import KVCTL
 from tools.launcher.waiting import until

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from kvstore.catalog.instance import Instance, State, encode, prefix
 from kvstore.client import Client
 from kvstore.services.readiness.stored import load
-from kvstore.shared.instance import Instance, State, encode, prefix
 from tests.support.programs import run_kvctl
 
 STORES = ("kvstore",)

@@ -9,11 +9,11 @@ import time
 import aiohttp
 import pytest
 
+from kvstore.catalog.instance import encode
 from kvstore.client.compare import Op
 from kvstore.services.routing.haproxy.backend import BackendUpdater
 from kvstore.services.routing.haproxy.plan import parse_state
 from kvstore.services.routing.haproxy.runtime_api import ask
-from kvstore.shared.instance import encode
 from tests.support.routing.backends import Backend
 from tests.support.routing.clients import sending_requests, several_clients
 from tests.support.routing.directories import set_instances

@@ -8,9 +8,9 @@ import dns.asyncquery
 import dns.message
 import pytest
 
+from kvstore.catalog.instance import ROOT, Instance, encode
+from kvstore.catalog.routes import ROUTES_ROOT
 from kvstore.client import Client
-from kvstore.shared.instance import ROOT, Instance, encode
-from kvstore.shared.routes import ROUTES_ROOT
 from tests.support.http import fetch
 from tests.support.programs import run_kvctl
 from tests.support.routing import sites

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.catalog.instance import Instance
 from kvstore.client import Client
 from kvstore.services.readiness.registration import Registration
-from kvstore.shared.instance import Instance
 from tests.support.http import metric
 from tests.support.routing.announcements import stored, until_stored
 from tests.support.routing.clients import sending_requests

@@ -5,12 +5,12 @@ import json
 
 import pytest
 
+from kvstore.catalog.access import Access, password_entry
+from kvstore.catalog.instance import Instance, encode
+from kvstore.catalog.route_rules import RouteRules, encode_rules
+from kvstore.catalog.routes import CLAIM_VALUE, claim_key, parse_route, rules_key
+from kvstore.catalog.shares import TrafficSplit, encode_share, share_key
 from kvstore.client import Client
-from kvstore.shared.access import Access, password_entry
-from kvstore.shared.instance import Instance, encode
-from kvstore.shared.route_rules import RouteRules, encode_rules
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route, rules_key
-from kvstore.shared.shares import TrafficSplit, encode_share, share_key
 from tests.support.programs import run_kvctl
 
 LOGIN = password_entry(b"team:secret")

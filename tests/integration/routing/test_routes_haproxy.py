@@ -14,6 +14,8 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.routes import ROUTES_ROOT, Claim, RouteTable, parse_route
 from kvstore.client import Client
 from kvstore.discovery import announce
 from kvstore.services.routing.directory import Directory
@@ -21,8 +23,6 @@ from kvstore.services.routing.haproxy import pool
 from kvstore.services.routing.haproxy.plan import parse_state, plan, targets
 from kvstore.services.routing.haproxy.runtime_api import ask
 from kvstore.services.routing.route_pools import RoutePools
-from kvstore.shared.instance import Instance
-from kvstore.shared.routes import ROUTES_ROOT, Claim, RouteTable, parse_route
 from tests.support.routing import sites
 from tests.support.routing.instance_lists import instance_lists
 from tests.support.routing.instances import name_responder

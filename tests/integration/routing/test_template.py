@@ -5,8 +5,8 @@ import time
 
 import pytest
 
+from kvstore.catalog.instance import Instance
 from kvstore.client import Client
-from kvstore.shared.instance import Instance
 from tests.support.routing.backends import Fleet
 from tools.launcher.proxies import Nginx
 from tools.launcher.waiting import until

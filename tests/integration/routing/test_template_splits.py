@@ -2,12 +2,12 @@
 
 import pytest
 
+from kvstore.catalog.instance import Instance, encode
+from kvstore.catalog.routes import CLAIM_VALUE, claim_key, parse_route
+from kvstore.catalog.shares import share_key
 from kvstore.client import Client
 from kvstore.client.rpc.methods import ROUTERS
 from kvstore.pb.readiness_pb2 import RoutersRequest
-from kvstore.shared.instance import Instance, encode
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
-from kvstore.shared.shares import share_key
 from tools.launcher.routing import ROOT
 from tools.launcher.waiting import until
 

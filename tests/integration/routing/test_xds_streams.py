@@ -6,10 +6,10 @@ import grpc
 import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 
+from kvstore.catalog.instance import Instance
 from kvstore.services.routing.xds.catalogue import Catalogue
 from kvstore.services.routing.xds.kinds import Kind
 from kvstore.services.routing.xds.server import SERVICE, XdsServer
-from kvstore.shared.instance import Instance
 from tests.support.routing.directories import set_instances
 
 METHODS = ("StreamAggregatedResources", "DeltaAggregatedResources")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
+from kvstore.catalog.routes import CLAIM_VALUE, claim_key, parse_route
 from kvstore.up import layout
 from kvstore.up.confinement import USER_ID
 from kvstore.up.status import query

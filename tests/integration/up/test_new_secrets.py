@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from kvstore.catalog.routes import CLAIM_VALUE, claim_key, parse_route
 from kvstore.client.sync import Client
 from kvstore.hosts import vault
 from kvstore.hosts.records import PRIVATE, HostsError
 from kvstore.hosts.registrar import read_copy
 from kvstore.services.certificates import keys, records
 from kvstore.services.certificates.secret import Secret
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from kvstore.up import layout
 from kvstore.up.managed import kept_secrets
 from tests.integration.kvctl.up_host import pids

@@ -12,12 +12,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvstore.catalog.instance import ROOT as SERVICES
 from kvstore.cli.options import Settings, from_environment
 from kvstore.client import Client, ClientError, PermissionDenied
 from kvstore.client.rpc import caller
 from kvstore.client.rpc.sources import source_of
 from kvstore.services.certificates.records import ROOT as CERTIFICATES
-from kvstore.shared.instance import ROOT as SERVICES
 from kvstore.shared.system import units
 from kvstore.up import layout, unit_identities
 from tests.integration.kvctl.up_host import READY, Host

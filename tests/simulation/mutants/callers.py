@@ -1,10 +1,10 @@
 """Mutants in which one call site skips a rule that is itself correct. Each docstring starts with the bug's row in the
 catalogue of bugs (FOUND.md), or with a dash if the catalogue has no such bug."""
 
-from kvstore.backup.live import Migration
 from kvstore.member.state.watch.history_pass import HistoryPass
 from kvstore.member.state.watch.live import LiveEvents
-from kvstore.services.routing.builtin.service import ServiceProxy
+from kvstore.migration.live import Migration
+from kvstore.services.proxy.service import ServiceProxy
 from kvstore.up.agent.member_duties import MemberDuties
 from tests.simulation.mutants.patches import describe, edited
 

@@ -1,7 +1,7 @@
 """Reads the announced instances from the store."""
 
+from kvstore.catalog.instance import decode, prefix
 from kvstore.client import Client
-from kvstore.shared.instance import decode, prefix
 from tools.launcher.waiting import until
 
 

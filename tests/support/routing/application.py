@@ -13,8 +13,8 @@ from functools import partial
 
 import grpc
 
-from kvstore.shared.instance import Instance, encode
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
+from kvstore.catalog.instance import Instance, encode
+from kvstore.catalog.routes import CLAIM_VALUE, claim_key, parse_route
 from tests.support.tcp_server import tcp_server
 
 HTTP_SERVICE, HTTP_HOST = "app", "app.example"

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 import grpc
 from aiohttp import web
 
+from kvstore.catalog.instance import Instance, drain_key, drain_value, encode
 from kvstore.client import Client, ClientError
-from kvstore.shared.instance import Instance, drain_key, drain_value, encode
 from tools.launcher.ports import free_ports
 from tools.launcher.waiting import until
 

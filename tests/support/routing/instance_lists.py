@@ -1,6 +1,6 @@
 """Generates the successive lists of instances that a router receives for the service `web`."""
 
-from kvstore.shared.instance import Instance, State
+from kvstore.catalog.instance import Instance, State
 
 
 def random_instance(rng, size):

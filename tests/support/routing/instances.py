@@ -8,10 +8,10 @@ from inspect import signature
 import aiohttp
 from aiohttp import web
 
-from kvstore.services.routing.builtin.listener import Listener
-from kvstore.services.routing.builtin.proxy import BuiltinProxy
-from kvstore.services.routing.builtin.service import Options
-from kvstore.shared.instance import Instance, State
+from kvstore.catalog.instance import Instance, State
+from kvstore.services.proxy.listener import Listener
+from kvstore.services.proxy.proxy import BuiltinProxy
+from kvstore.services.proxy.service import Options
 from kvstore.shared.system.listening import listen
 from tests.support.routing.directories import set_instances
 from tests.support.tcp_server import tcp_server

@@ -13,9 +13,9 @@ import aiohttp
 from aiohttp import web
 from yarl import URL
 
+from kvstore.catalog.routes import CLAIM_VALUE, claim_key, parse_route
 from kvstore.client import Client
 from kvstore.discovery import announce
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 

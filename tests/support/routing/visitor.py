@@ -12,7 +12,7 @@ import aiohttp
 import grpc
 from aiohttp.abc import AbstractResolver
 
-from kvstore.shared.routes import UNTRUSTED_HEADERS
+from kvstore.catalog.routes import UNTRUSTED_HEADERS
 from tests.support.routing.application import COOKIES, GRPC_HOST, GRPC_METHOD, HTTP_HOST, INSTANCES
 from tools.launcher.waiting import TIMEOUT_S, until
 

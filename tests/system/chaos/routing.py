@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 import aiohttp
 
+from kvstore.catalog.instance import ROOT, encode
 from kvstore.guarantees.history import Violation
 from kvstore.guarantees.session import until_done
-from kvstore.shared.instance import ROOT, encode
 from tests.support.routing.backends import Backend
 from tests.system.chaos.findings import Findings, effective_faults
 from tests.system.chaos.machines import load_factor

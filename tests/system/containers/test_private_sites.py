@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from kvstore.shared.access import password_entry
+from kvstore.catalog.access import password_entry
 from tests.system.containers.image import ROOT
 from tests.system.containers.servers import ENGINES, Server
 from tests.system.containers.up_hosts import Host

@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from math import inf
 from pathlib import Path
 
+from kvstore.catalog.instance import ROOT, Instance, encode
 from kvstore.client import ClientError
-from kvstore.shared.instance import ROOT, Instance, encode
 from tests.system.chaos.machines import load_factor
 from tests.system.surroundings.changes import CHANGES
 from tests.system.surroundings.subjects import start

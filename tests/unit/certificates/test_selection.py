@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.routes import Claim, RouteTable, parse_route
 from kvstore.services.certificates.plain_hosts import PlainHosts, is_plain_host
 from kvstore.services.certificates.records import Certificate, Records, Site, encode, supplied_key
 from kvstore.services.certificates.secret import Secret
 from kvstore.services.certificates.selection import ServedCertificates, dump
 from kvstore.services.certificates.supplied import Offer
-from kvstore.shared.instance import Instance
-from kvstore.shared.routes import Claim, RouteTable, parse_route
 from tests.support.depth import scaled
 
 SECRET, HOST, DAY = Secret("ab" * 32), "shop.example", 86_400_000

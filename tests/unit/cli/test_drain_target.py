@@ -2,8 +2,8 @@
 
 import pytest
 
+from kvstore.catalog.instance import Instance, drain_key, drain_value, encode
 from kvstore.services.deployment.names import UnresolvedName, find_instances
-from kvstore.shared.instance import Instance, drain_key, drain_value, encode
 
 FIRST = Instance("web", "a:web-1", "10.0.0.1:80", name="web-1")
 SAME_NAME_AS_FIRST = Instance("web", "b:web-1", "10.0.0.2:80", name="web-1")

@@ -2,8 +2,7 @@
 
 import pytest
 
-from kvstore.cli import inputs
-from kvstore.shared import key_files
+from kvstore.cli import inputs, key_files
 from tests.support.programs import run_kvctl
 
 

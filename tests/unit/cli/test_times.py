@@ -5,12 +5,12 @@ import time
 
 import pytest
 
+from kvstore.catalog import instance
 from kvstore.cli.options import SECONDS
 from kvstore.cli.text import format_duration, parse_duration_s
 from kvstore.cli.times import format_time, parse_time_ms
 from kvstore.member.settings.config import load
 from kvstore.member.settings.flags import FLAGS
-from kvstore.shared import instance
 from kvstore.shared.durations import age, in_whole_units, parse_duration_ns
 from tests.support.depth import scaled
 

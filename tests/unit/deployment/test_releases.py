@@ -4,6 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.instance import State as Health
+from kvstore.catalog.shares import TrafficSplit
 from kvstore.services.deployment.decision import is_confirmed
 from kvstore.services.deployment.releases import checks, plan
 from kvstore.services.deployment.releases.containers import PROJECT_LABEL, SERVICE_LABEL, Container
@@ -13,9 +16,6 @@ from kvstore.services.deployment.releases.plan import Action, Request
 from kvstore.services.deployment.releases.progress import Replicas, worker_obstacles
 from kvstore.services.deployment.releases.project import Placement, Release, Role, retired_workers
 from kvstore.services.deployment.releases.state import State, Traffic
-from kvstore.shared.instance import Instance
-from kvstore.shared.instance import State as Health
-from kvstore.shared.shares import TrafficSplit
 
 A, B, C = (f"shop--20270101-00000{number}" for number in (1, 2, 3))
 SITE = "shop.example"

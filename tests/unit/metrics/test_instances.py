@@ -1,8 +1,8 @@
 """Numbers of announced instances in /metrics."""
 
+from kvstore.catalog.instance import Instance, State, drain_key, encode
 from kvstore.member.metrics.instances import InstanceCounts
 from kvstore.pb.mvccpb_pb2 import KeyValue
-from kvstore.shared.instance import Instance, State, drain_key, encode
 
 WEB = [Instance("web", f"w{number}", f"10.0.0.{number}:80") for number in (1, 2, 3)]
 

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
+from kvstore.catalog.instance import State
 from kvstore.services.readiness.checks.health import CheckPolicy, Health
-from kvstore.shared.instance import State
 
 
 def states_after(policy, results):

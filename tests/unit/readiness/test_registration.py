@@ -8,16 +8,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.catalog.instance import Instance, at_host, default_id
 from kvstore.client import Client
 from kvstore.client.errors import RequestTimeout
 from kvstore.client.rpc.caller import Caller
-from kvstore.services.readiness import own_address, retry_backoff
+from kvstore.services import retry_backoff
+from kvstore.services.readiness import own_address
 from kvstore.services.readiness.registration import Registration
 from kvstore.services.readiness.stream_keeper import renewal_interval_s, renewal_pause_s
 from kvstore.services.readiness.streamed import StreamRegistration
 from kvstore.services.readiness.terms import Terms
 from kvstore.shared.backoff import Backoff
-from kvstore.shared.instance import Instance, at_host, default_id
 from tools.launcher.cluster import running_cluster
 from tools.launcher.waiting import until
 

@@ -5,6 +5,8 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.catalog.access import Access, password_entry
+from kvstore.catalog.instance import Instance, InvalidInstance, decode, encode
 from kvstore.cli.commands.announce.folder import plan_of
 from kvstore.cli.options import Settings
 from kvstore.discovery import announce
@@ -13,8 +15,6 @@ from kvstore.services.readiness.docker.labels import InvalidLabel, ineffective_l
 from kvstore.services.readiness.files.service_file import InvalidServiceFile, read_services
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.saved_state import SavedDirectory
-from kvstore.shared.access import Access, password_entry
-from kvstore.shared.instance import Instance, InvalidInstance, decode, encode
 
 ROUTE = "www.shop.example/api"
 ALL_OPTIONS = {

@@ -16,13 +16,13 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.catalog.instance import Instance, decode, encode
+from kvstore.catalog.instance import State as InstanceState
 from kvstore.client.errors import ConnectionLost, InstanceTaken, InvalidAuthToken, NoLeader, RequestTimeout
 from kvstore.pb.readiness_pb2 import AnnounceResponse
 from kvstore.services.readiness.stream_machine import MAX_PATIENCE, Conflict, State, StreamMachine
 from kvstore.services.readiness.taken_names import FreeName, SharedName
 from kvstore.services.readiness.terms import LINGERING
-from kvstore.shared.instance import Instance, decode, encode
-from kvstore.shared.instance import State as InstanceState
 
 LEASE_ID, TTL_MS, GRACE_MS, LINGER_MS = 7, 2000, 500, 30_000
 READY = Instance("web", "a", "10.0.0.1:80")

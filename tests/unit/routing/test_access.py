@@ -6,16 +6,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.services.routing.builtin.access import gateways
-from kvstore.services.routing.builtin.access.rules import refuse
-from kvstore.services.routing.builtin.connection import Connection
-from kvstore.services.routing.builtin.exchange import Exchange
-from kvstore.services.routing.builtin.headers import Peer, TrustedProxies, is_secure
-from kvstore.services.routing.builtin.messages import Request
-from kvstore.shared.access import Access, allow_problem, password_entry, plain_spelling
-from kvstore.shared.instance import Instance
-from kvstore.shared.route_rules import combined_rules
-from kvstore.shared.routes import parse_route
+from kvstore.catalog.access import Access, allow_problem, password_entry, plain_spelling
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.route_rules import combined_rules
+from kvstore.catalog.routes import parse_route
+from kvstore.services.proxy.access import gateways
+from kvstore.services.proxy.access.rules import refuse
+from kvstore.services.proxy.connection import Connection
+from kvstore.services.proxy.exchange import Exchange
+from kvstore.services.proxy.headers import Peer, TrustedProxies, is_secure
+from kvstore.services.proxy.messages import Request
 
 OWN, GATEWAY, PROXY, OFFICE = "10.0.2.100", "10.0.2.2", "10.0.0.9", "10.1.0.5"
 TRUSTED = TrustedProxies([PROXY])

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.services.routing.builtin.balance import Algorithm, Candidate, LoadBalancer
-from kvstore.services.routing.builtin.ejection import EjectionPolicy, OutlierDetector
-from kvstore.shared.candidates import in_zone
-from kvstore.shared.instance import Instance, State
+from kvstore.catalog.candidates import in_zone
+from kvstore.catalog.instance import Instance, State
+from kvstore.services.proxy.balance import Algorithm, Candidate, LoadBalancer
+from kvstore.services.proxy.ejection import EjectionPolicy, OutlierDetector
 
 
 def instance(name, weight=100, zone=""):

@@ -10,9 +10,9 @@ import weakref
 
 import pytest
 
-from kvstore.services.routing.builtin.clients import client_name
-from kvstore.services.routing.builtin.connection import Connection
-from kvstore.services.routing.builtin.messages import Request
+from kvstore.services.proxy.clients import client_name
+from kvstore.services.proxy.connection import Connection
+from kvstore.services.proxy.messages import Request
 from tests.support.routing.instances import local_proxy, name_responder, read_head
 from tools.launcher.waiting import until
 

@@ -8,14 +8,14 @@ import socket
 import pytest
 import uvloop
 
-from kvstore.services.routing.builtin import client as client_module
-from kvstore.services.routing.builtin import pool as pool_module
-from kvstore.services.routing.builtin.listener import Listener
-from kvstore.services.routing.builtin.messages import Response
-from kvstore.services.routing.builtin.pool import Pool, idle_connections
-from kvstore.services.routing.builtin.proxy import BuiltinProxy
-from kvstore.services.routing.builtin.service import Options
-from kvstore.services.routing.builtin.upstreams import Timeouts
+from kvstore.services.proxy import client as client_module
+from kvstore.services.proxy import pool as pool_module
+from kvstore.services.proxy.listener import Listener
+from kvstore.services.proxy.messages import Response
+from kvstore.services.proxy.pool import Pool, idle_connections
+from kvstore.services.proxy.proxy import BuiltinProxy
+from kvstore.services.proxy.service import Options
+from kvstore.services.proxy.upstreams import Timeouts
 from kvstore.shared.system.listening import listen
 from tests.support.routing.instances import local_proxy, name_responder, raw_responder, read_head
 from tests.support.tcp_server import tcp_server

@@ -6,10 +6,10 @@ import dns.message
 import dns.rcode
 import pytest
 
+from kvstore.catalog.instance import Instance
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.dns_directory import DirectoryZone
 from kvstore.services.routing.host_names import identifier
-from kvstore.shared.instance import Instance
 
 NAMES = [
     "web",

@@ -14,10 +14,10 @@ import dns.rcode
 import dns.rdatatype
 import pytest
 
+from kvstore.catalog.instance import Instance, State
 from kvstore.services.routing.dns_server import DnsServer
 from kvstore.services.routing.dns_zone import FORMER_TARGET_S, Zone
 from kvstore.services.routing.host_names import with_resolved
-from kvstore.shared.instance import Instance, State
 from tools.launcher.waiting import until
 
 SERVER = "192.0.2.53"

@@ -14,15 +14,15 @@ from urllib.parse import unquote
 
 import pytest
 
-from kvstore.services.routing.builtin.access.paths import readings
-from kvstore.services.routing.builtin.access.rules import admits, refuse
-from kvstore.services.routing.builtin.connection import Connection
-from kvstore.services.routing.builtin.exchange import Exchange
-from kvstore.services.routing.builtin.headers import Peer, TrustedProxies
-from kvstore.services.routing.builtin.messages import Request
-from kvstore.shared.access import Access, password_entry
-from kvstore.shared.instance import Instance
-from kvstore.shared.route_rules import combined_rules, decode_rules, encode_rules
+from kvstore.catalog.access import Access, password_entry
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.route_rules import combined_rules, decode_rules, encode_rules
+from kvstore.services.proxy.access.paths import readings
+from kvstore.services.proxy.access.rules import admits, refuse
+from kvstore.services.proxy.connection import Connection
+from kvstore.services.proxy.exchange import Exchange
+from kvstore.services.proxy.headers import Peer, TrustedProxies
+from kvstore.services.proxy.messages import Request
 from tests.support.depth import scaled
 
 OWN, PROXY, OFFICE, OUTSIDE = "10.0.2.100", "10.0.0.9", "10.1.0.5", "203.0.113.7"

@@ -10,8 +10,8 @@ import struct
 import pytest
 from aiohttp import web
 
-from kvstore.services.routing.builtin.connection import Connection
-from kvstore.services.routing.builtin.messages import InvalidMessage, Request, Response
+from kvstore.services.proxy.connection import Connection
+from kvstore.services.proxy.messages import InvalidMessage, Request, Response
 from tests.support.depth import scaled
 from tests.support.routing.instances import local_proxy, name_responder, raw_responder, read_head
 from tools.launcher.waiting import until

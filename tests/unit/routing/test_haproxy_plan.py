@@ -11,6 +11,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.catalog.instance import Instance, State
 from kvstore.services.routing.haproxy.plan import (
     IN_USE,
     PLACEHOLDER,
@@ -26,7 +27,6 @@ from kvstore.services.routing.haproxy.plan import (
 )
 from kvstore.services.routing.haproxy.runtime_api import ask
 from kvstore.services.routing.proxy_updater import ProxyError
-from kvstore.shared.instance import Instance, State
 
 HEADER = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight srv_port\n"
 A, B = "kv:10.0.0.1:80", "kv:10.0.0.2:80"

@@ -2,7 +2,7 @@
 
 from email.utils import formatdate
 
-from kvstore.services.routing.builtin.headers import _date_header
+from kvstore.services.proxy.headers import _date_header
 
 
 def test_the_date_has_the_format_of_rfc_9110():

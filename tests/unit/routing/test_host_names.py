@@ -6,9 +6,9 @@ import threading
 
 import pytest
 
+from kvstore.catalog.instance import Instance
 from kvstore.services.routing import host_names
 from kvstore.services.routing.host_names import numeric, with_ip_addresses
-from kvstore.shared.instance import Instance
 from tools.launcher.waiting import until
 
 

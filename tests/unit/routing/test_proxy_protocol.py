@@ -5,7 +5,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from kvstore.services.routing.builtin.proxy_protocol import take_header
+from kvstore.services.proxy.proxy_protocol import take_header
 
 
 def v2(command, family, payload=b""):

@@ -2,10 +2,10 @@
 
 import random
 
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.routes import Claim, RouteTable, parse_route
 from kvstore.services.routing import traefik_plan
 from kvstore.services.routing.haproxy.pool_plan import plan_map, split_states
-from kvstore.shared.instance import Instance
-from kvstore.shared.routes import Claim, RouteTable, parse_route
 
 PATHS = ("", "/a", "/a/b")
 ROUTES = [parse_route(host + path) for host in ("x.test", "*.test") for path in PATHS]

@@ -6,6 +6,10 @@ from types import SimpleNamespace
 import dns.message
 import pytest
 
+from kvstore.catalog.candidates import route_candidates
+from kvstore.catalog.instance import Instance, State
+from kvstore.catalog.routes import parse_route
+from kvstore.catalog.shares import TrafficSplit
 from kvstore.services.routing import route_pools
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.dns_directory import DirectoryZone
@@ -13,10 +17,6 @@ from kvstore.services.routing.host_names import identifier
 from kvstore.services.routing.route_pools import RoutePools, pool_name
 from kvstore.services.routing.template import TemplateUpdater
 from kvstore.services.routing.template_rendering import variables
-from kvstore.shared.candidates import route_candidates
-from kvstore.shared.instance import Instance, State
-from kvstore.shared.routes import parse_route
-from kvstore.shared.shares import TrafficSplit
 from tests.support.depth import scaled
 
 SERVICES = ("shop", "blog")

@@ -9,9 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.client.results import KeyValue
-from kvstore.shared.instance import Instance, InvalidInstance, decode, encode
-from kvstore.shared.routes import (
+from kvstore.catalog.instance import Instance, InvalidInstance, decode, encode
+from kvstore.catalog.routes import (
     Claim,
     InvalidRoute,
     RouteTable,
@@ -20,6 +19,7 @@ from kvstore.shared.routes import (
     parse_route,
     read_table,
 )
+from kvstore.client.results import KeyValue
 
 hosts = st.lists(st.sampled_from(["a", "b", "ab"]), min_size=1, max_size=3).map(".".join)
 paths = st.lists(st.sampled_from(["/a", "/a.b", "/axb", "/A"]), max_size=3).map("".join)

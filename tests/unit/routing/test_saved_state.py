@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.catalog.instance import Instance, State
+from kvstore.catalog.routes import Claim, RouteTable, parse_route
 from kvstore.client.threads.cancellation import stop
 from kvstore.services.routing import saved_state
 from kvstore.services.routing.directory import Directory
-from kvstore.shared.instance import Instance, State
-from kvstore.shared.routes import Claim, RouteTable, parse_route
 
 LOCAL = Instance("shop", "local", "192.0.2.1:80", host=socket.gethostname())
 REMOTE = Instance("shop", "remote", "192.0.2.2:80", host=f"not-{socket.gethostname()}")

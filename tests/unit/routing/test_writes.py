@@ -8,8 +8,8 @@ import socket
 
 import pytest
 
-from kvstore.services.routing.builtin.connection import BATCH_BYTES, STALLED_BYTES, Connection
-from kvstore.services.routing.builtin.messages import LAST_CHUNK, chunk
+from kvstore.services.proxy.connection import BATCH_BYTES, STALLED_BYTES, Connection
+from kvstore.services.proxy.messages import LAST_CHUNK, chunk
 from tests.support.routing.instances import local_proxy, read_head
 
 GET = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"

@@ -8,10 +8,10 @@ import json
 from benchmarks.cases.hosts.real.host import KVCTL
 from benchmarks.cases.hosts.simulated.generator import LoadGenerator
 from benchmarks.cases.hosts.simulated.worker import NAME, instances_of
+from kvstore.catalog.instance import ROOT
 from kvstore.client import Client, ClientError
 from kvstore.member.api.services.readiness import AnnouncementLoad
 from kvstore.shared.certs_layout import CA_CERT, MEMBER_CERT, MEMBER_KEY
-from kvstore.shared.instance import ROOT
 from tools.launcher.process import Process
 
 ETCD_PORT, ETCD_PEER_PORT, ETCD_HTTP_PORT = 12379, 12380, 12381

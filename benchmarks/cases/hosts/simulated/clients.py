@@ -12,16 +12,16 @@ from functools import partial
 from typing import NamedTuple
 
 from benchmarks.cases.hosts.simulated.link import DIAL_TIMEOUT_S, TIMEOUT_S, Link, prepared
+from kvstore.catalog.instance import ROOT
 from kvstore.client.errors import ConnectionLost
 from kvstore.client.requests import prefix_end
 from kvstore.client.rpc import methods
 from kvstore.hosts.probe import DESCRIBE
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.readiness_pb2 import AnnounceResponse, HintsRequest
-from kvstore.services.readiness.retry_backoff import store_backoff
 from kvstore.services.readiness.stream_keeper import renewal_interval_s, renewal_pause_s
 from kvstore.services.readiness.stream_machine import StreamMachine
-from kvstore.shared.instance import ROOT
+from kvstore.services.retry_backoff import store_backoff
 from kvstore.up.agent.follower import PROBE_S
 from kvstore.up.agent.jobs import LARGE_FLEET_FACTOR, RECONCILE_S
 from kvstore.up.agent.view import followed_keys

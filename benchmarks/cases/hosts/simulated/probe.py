@@ -7,8 +7,8 @@ import time
 
 from benchmarks.cases.hosts.real.visitors import PAGE, SERVICE
 from benchmarks.cases.hosts.simulated.worker import TTL_MS
+from kvstore.catalog.instance import MAX_WEIGHT, Instance
 from kvstore.services.readiness.registration import Registration
-from kvstore.shared.instance import MAX_WEIGHT, Instance
 from tools.launcher.hosts import CLIENT_ADDRESS
 
 PROXY_PORT = 8080

@@ -27,9 +27,9 @@ from benchmarks.cases.hosts.simulated.clients import (
     follow_cluster,
 )
 from benchmarks.cases.hosts.simulated.link import Link
+from kvstore.catalog.instance import Instance, encode
 from kvstore.client.tls import from_directory
 from kvstore.hosts.records import STATUSES, HostStatus
-from kvstore.shared.instance import Instance, encode
 from kvstore.up.agent import presence
 from kvstore.version import VERSION
 from tools.launcher.hosts import CLIENT_ADDRESS

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore.catalog.instance import format_time
 from kvstore.cli.failures import bad_arguments
 from kvstore.cli.options import MOMENT, all_of, flag
-from kvstore.shared.instance import format_time
 lazy from kvstore.backup import archive as archives
 
 if TYPE_CHECKING:

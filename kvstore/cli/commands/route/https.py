@@ -18,7 +18,7 @@ from kvstore.cli.options import all_of, flag
 if TYPE_CHECKING:
     from kvstore.services.certificates.secret import Secret
     from kvstore.services.certificates.worker_process import AuthoritySettings
-    from kvstore.services.routing.builtin.startup.config import HttpsConfig, Ports
+    from kvstore.services.proxy.startup.config import HttpsConfig, Ports
 
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 SECRET_NAME = "proxy.secret"
@@ -128,7 +128,7 @@ def read_eab_key(path: str) -> str:
 
 def https_config(options: Mapping[str, Any], ports: Ports, state_dir: Path | None) -> HttpsConfig:
     """Returns the settings of a proxy with --listen-https. Raises click.UsageError and CommandFailed."""
-    from kvstore.services.routing.builtin.startup.config import HttpsConfig
+    from kvstore.services.proxy.startup.config import HttpsConfig
 
     authority = authority_settings(options)
     if authority is not None and options["service"]:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore.catalog.routes import NAME
 from kvstore.cli.commands.route.shared import (
     check_key_pair,
     following,
@@ -19,7 +20,6 @@ from kvstore.cli.commands.route.shared import (
 )
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Settings, flag, switch
-from kvstore.shared.routes import NAME
 
 if TYPE_CHECKING:
     from kvstore.services.routing.xds.resources import EnvoyListener

@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
+from kvstore.catalog.instance import InvalidInstance, split_address
 from kvstore.cli.commands.route.shared import check_key_pair
 from kvstore.cli.options import Command, Settings, flag, switch
-from kvstore.shared.instance import InvalidInstance, split_address
 
 
 def _check_addresses(_: click.Context, __: click.Parameter, value: Any) -> Any:

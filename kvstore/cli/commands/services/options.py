@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
+from kvstore.catalog.instance import ROOT, InvalidInstance, prefix
 from kvstore.cli.failures import BAD_FEATURE, CommandFailed
 from kvstore.cli.options import Settings, flag
-from kvstore.shared.instance import ROOT, InvalidInstance, prefix
 
 
 def service_root(_: click.Context, __: click.Parameter, value: str | None) -> bytes:

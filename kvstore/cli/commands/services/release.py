@@ -8,6 +8,9 @@ import contextlib
 import click
 
 from kvstore import client as aio
+from kvstore.catalog.candidates import route_candidates
+from kvstore.catalog.instance import prefix
+from kvstore.catalog.routes import NAME, Route, claim_key, parse_route, read_table, rules_key
 from kvstore.cli.commands.services.routes import GRANT_READ, read_claims
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Command, Parsed, Settings, flag
@@ -17,9 +20,6 @@ from kvstore.client.errors import PermissionDenied
 from kvstore.client.recipes.own_keys import wait_event
 from kvstore.services.readiness.route_claims import YIELD_S
 from kvstore.services.readiness.stored import load
-from kvstore.shared.candidates import route_candidates
-from kvstore.shared.instance import prefix
-from kvstore.shared.routes import NAME, Route, claim_key, parse_route, read_table, rules_key
 
 
 @click.command(

@@ -10,6 +10,8 @@ from dataclasses import dataclass, replace
 
 import click
 
+from kvstore.catalog import instance
+from kvstore.catalog.routes import Route, parse_route
 from kvstore.cli.commands.services import certificates
 from kvstore.cli.commands.services.options import output_format
 from kvstore.cli.failures import CommandFailed, bad_arguments
@@ -38,9 +40,7 @@ from kvstore.services.certificates.status import (
     status_of,
 )
 from kvstore.services.readiness.stored import load, load_routes
-from kvstore.shared import instance
 from kvstore.shared.durations import age
-from kvstore.shared.routes import Route, parse_route
 
 POLL_S = 0.25
 UNATTENDED_MS = 15_000

@@ -15,6 +15,11 @@ from typing import Any
 import click
 
 from kvstore import client as aio
+from kvstore.catalog.candidates import route_candidates
+from kvstore.catalog.instance import ROOT
+from kvstore.catalog.instance_table import InstanceTable
+from kvstore.catalog.route_summary import RouteAccess, access_of, format_percent, percentages
+from kvstore.catalog.routes import ROUTES_ROOT, RouteTable, read_table
 from kvstore.cli.commands.services import certificates
 from kvstore.cli.commands.services.options import output_format
 from kvstore.cli.commands.services.table import print_table
@@ -25,11 +30,6 @@ from kvstore.client.errors import PermissionDenied
 from kvstore.services.certificates.plain_hosts import https_hosts
 from kvstore.services.certificates.status import Status, error_lines
 from kvstore.services.readiness.stored import load
-from kvstore.shared.candidates import route_candidates
-from kvstore.shared.instance import ROOT
-from kvstore.shared.instance_table import InstanceTable
-from kvstore.shared.route_summary import RouteAccess, access_of, format_percent, percentages
-from kvstore.shared.routes import ROUTES_ROOT, RouteTable, read_table
 
 GRANT_READ = "grant it with `kvctl user add USER --no-password --preset router`"
 

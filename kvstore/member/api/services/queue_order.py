@@ -12,12 +12,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from weakref import WeakValueDictionary
 
+from kvstore.member.sorting import Sorted
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.mvcc.read_view import ReadView
 from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.shared.lock_keys import is_holder
 from kvstore.shared.scheduler import Job
-from kvstore.shared.sorting import Sorted
 
 _ANY_LEASE = 1
 

@@ -1,4 +1,4 @@
-// Sets, changes and ends the traffic split of a service. kvstore/shared/shares.py defines the key.
+// Sets, changes and ends the traffic split of a service. kvstore/catalog/shares.py defines the key.
 //
 // The functions take {store, service, split, instances, check}. `split` is as in route-report.js, instances() returns
 // the service's current instances, and check() is the result of RouteReport.checker().

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
+from kvstore.member.sorting import Sorted
 from kvstore.member.state.encoding.key_ranges import key_range
 from kvstore.member.state.encoding.protobuf import KEY_VALUE_PREFIXES, varint
 from kvstore.member.state.encoding.records import KV_AT, SUB_MAX, Buffer
@@ -23,7 +24,6 @@ from kvstore.member.state.storage.write_buffer import Latest
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, RangeResponse
 from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.shared.scheduler import Budget, Job, run_to_end
-from kvstore.shared.sorting import Sorted
 
 _MORE: Final = b"\x18\x01"  # RangeResponse.more = true
 _COUNT_TAG: Final = b"\x20"  # the tag of RangeResponse.count

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from kvstore.catalog.instance import Instance
 from kvstore.services.deployment.releases.errors import DeployFailed
 from kvstore.services.deployment.releases.history import project_of
 from kvstore.services.deployment.releases.project import Placement, Release, Role
@@ -14,7 +15,6 @@ from kvstore.services.readiness.docker.labels import (
     read_labels,
     service_prefixes,
 )
-from kvstore.shared.instance import Instance
 
 
 def check_file(release: Release, placement: Placement, hosts: Collection[str]) -> list[Instance]:

@@ -9,10 +9,10 @@ from typing import Any
 
 import yaml
 
+from kvstore.catalog.instance import LOOPBACK
 from kvstore.services.deployment.releases import programs
 from kvstore.services.deployment.releases.errors import DeployFailed
 from kvstore.services.deployment.releases.project import Placement
-from kvstore.shared.instance import LOOPBACK
 
 _REQUIRED = re.compile(r"required variable \"?(\w+)\"? is missing a value")
 _UNSET = re.compile(r'The \\?"(\w+)\\?" variable is not set')

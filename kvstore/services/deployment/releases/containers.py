@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self
 
+from kvstore.catalog.instance import SHORT_ID_LENGTH, Instance
 from kvstore.services.readiness.docker.labels import label_name, read_identity, service_prefixes
-from kvstore.shared.instance import SHORT_ID_LENGTH, Instance
 from kvstore.shared.notation import split_list
 
 PROJECT_LABEL = "com.docker.compose.project"

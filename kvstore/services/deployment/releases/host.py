@@ -10,13 +10,13 @@ import sys
 from collections.abc import Awaitable, Collection, Iterable, Sequence
 from urllib.parse import urlsplit
 
+from kvstore.catalog.instance import LOOPBACK
 from kvstore.services.deployment.releases import history, programs
 from kvstore.services.deployment.releases.containers import PROJECT_LABEL, Container
 from kvstore.services.deployment.releases.errors import DeployFailed, HostDown
 from kvstore.services.deployment.releases.project import LOCAL, Release
 from kvstore.shared.addresses import parse_ip
 from kvstore.shared.context_file import UP_FILE
-from kvstore.shared.instance import LOOPBACK
 
 RESPONSE_S = 30.0
 """The seconds within which an engine must respond, including the SSH login. Docker allows as long for connecting."""

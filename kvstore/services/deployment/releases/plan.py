@@ -8,13 +8,13 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.shares import TrafficSplit
 from kvstore.services.deployment.releases.containers import Container
 from kvstore.services.deployment.releases.errors import DeployFailed
 from kvstore.services.deployment.releases.history import new_tag, project_of
 from kvstore.services.deployment.releases.project import Release, Role
 from kvstore.services.deployment.releases.state import State, responds, routes_of
-from kvstore.shared.instance import Instance
-from kvstore.shared.shares import TrafficSplit
 
 
 class Action(Enum):

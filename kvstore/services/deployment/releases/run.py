@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any
 
+from kvstore.catalog.instance import Instance
 from kvstore.services.deployment.decision import is_confirmed
 from kvstore.services.deployment.releases import checks, compose, plan
 from kvstore.services.deployment.releases.containers import Container
@@ -21,7 +22,6 @@ from kvstore.services.deployment.releases.project import Release, Role
 from kvstore.services.deployment.releases.rollout import Releases, Rollout, removal_command
 from kvstore.services.deployment.releases.session import Session
 from kvstore.services.deployment.releases.state import State, responds, routes_of
-from kvstore.shared.instance import Instance
 
 
 async def deploy(request: Request, show: Callable[[str], None], stop: asyncio.Event) -> str:

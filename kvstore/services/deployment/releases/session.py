@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable
 
+from kvstore.catalog.instance import ROOT
 from kvstore.services.deployment.releases import history
 from kvstore.services.deployment.releases.errors import DeployFailed, HostDown
 from kvstore.services.deployment.releases.host import Host
@@ -12,7 +13,6 @@ from kvstore.services.deployment.releases.plan import Action, Request
 from kvstore.services.deployment.releases.project import LOCAL, Placement
 from kvstore.services.deployment.releases.state import State, Traffic
 from kvstore.services.deployment.releases.store import Busy, Store
-from kvstore.shared.instance import ROOT
 
 CONCURRENT_HOSTS = 16
 """How many hosts are worked on concurrently. Each needs a few local processes."""

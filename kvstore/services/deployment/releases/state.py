@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Self
 
+from kvstore.catalog.condition import Condition, condition_of
+from kvstore.catalog.instance import Instance, decode, drained_key
+from kvstore.catalog.shares import TrafficSplit, decode_share, has_share, sharing_service
 from kvstore.services.deployment.releases.containers import Container
 from kvstore.services.deployment.releases.history import History, project_of
-from kvstore.shared.condition import Condition, condition_of
-from kvstore.shared.instance import Instance, decode, drained_key
-from kvstore.shared.shares import TrafficSplit, decode_share, has_share, sharing_service
 
 
 @dataclass(frozen=True)

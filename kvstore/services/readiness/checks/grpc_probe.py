@@ -7,10 +7,10 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from kvstore.catalog.instance import split_address
 from kvstore.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from kvstore.services.readiness.checks.network_probe import NetworkProbe
 from kvstore.services.readiness.checks.probe import Answer, NotReady
-from kvstore.shared.instance import split_address
 
 CHECK = "/grpc.health.v1.Health/Check"
 # Without a local pool, channels to the same address share a connection and its reconnect backoff.

@@ -23,7 +23,7 @@ from collections import deque
 from dataclasses import dataclass
 from random import Random
 
-from kvstore.shared.instance import State
+from kvstore.catalog.instance import State
 
 # Pauses while an instance is starting: the first, the longest, and the factor from one to the next.
 FIRST_PAUSE_S, LONGEST_PAUSE_S, GROWTH = 0.005, 0.1, 1.25

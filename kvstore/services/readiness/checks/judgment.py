@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from random import Random
 
+from kvstore.catalog.condition import Condition
+from kvstore.catalog.instance import State
 from kvstore.services.readiness.checks.health import CheckPolicy, Health, LenientHealth
 from kvstore.services.readiness.checks.probe import Answer, Failure
-from kvstore.shared.condition import Condition
-from kvstore.shared.instance import State
 
 
 class Judgment:

@@ -9,8 +9,8 @@ import re
 import socket
 import ssl
 
+from kvstore.catalog.instance import is_loopback, join_address, split_address
 from kvstore.services.readiness.checks.probe import Answer, Failure, NotReady, Probe
-from kvstore.shared.instance import is_loopback, join_address, split_address
 
 _ERRNO = re.compile(r"\[Errno (\d+)\]")
 _FAILURES = {

@@ -23,6 +23,7 @@ import signal
 from collections.abc import Callable, Sequence
 from typing import IO
 
+from kvstore.catalog.instance import InvalidInstance, is_loopback, split_address
 from kvstore.services.readiness.checks.forwarded_probe import ForwardedTcpProbe
 from kvstore.services.readiness.checks.http_probe import HttpProbe
 from kvstore.services.readiness.checks.network_probe import TcpProbe
@@ -38,7 +39,6 @@ from kvstore.services.readiness.checks.probe import (
     without_password,
 )
 from kvstore.services.readiness.process import Children, CommandNotStarted
-from kvstore.shared.instance import InvalidInstance, is_loopback, split_address
 from kvstore.shared.system.memory_files import memory_file
 
 SHELL = "/bin/sh"

@@ -6,8 +6,8 @@ import logging
 import re
 from collections.abc import Callable
 
-from kvstore.shared.condition import STORED_ANSWERS, Condition
-from kvstore.shared.instance import State
+from kvstore.catalog.condition import STORED_ANSWERS, Condition
+from kvstore.catalog.instance import State
 
 _NUMBERS = re.compile(r"\d+")
 ANSWER_CHARACTERS_MAX = 200

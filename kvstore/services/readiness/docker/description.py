@@ -11,6 +11,7 @@ from enum import Enum, auto
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from kvstore.catalog.instance import Instance
 from kvstore.services.readiness.docker.habits import DOCKER, PODMAN, Habits
 from kvstore.services.readiness.docker.healthcheck import Health, interval_s, read_health, unix_time
 from kvstore.services.readiness.docker.kinds import doubtful_services, exclusion
@@ -22,7 +23,6 @@ from kvstore.services.readiness.docker.labels import (
     read_identity,
     service_prefixes,
 )
-from kvstore.shared.instance import Instance
 
 REALTIME_SIGNALS = {"MIN": 34, "MAX": 64}  # SIGRTMIN and SIGRTMAX, as Docker numbers them
 MAX_PORT = 65535

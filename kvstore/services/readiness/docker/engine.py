@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NoReturn
 from urllib.parse import urlsplit
 
+from kvstore.catalog.address_guard import has_interface
 from kvstore.client.threads.cancellation import spawn, stop
 from kvstore.services.readiness.docker.api import Api, EngineError, connect
 from kvstore.services.readiness.docker.containers import OUTAGES_MAX, Containers
@@ -31,7 +32,6 @@ from kvstore.services.readiness.docker.record import Fact, Listed, Noted, Record
 from kvstore.services.readiness.docker.veth import find_interface
 from kvstore.services.readiness.own_address import is_own_address, resolve
 from kvstore.shared.backoff import Backoff
-from kvstore.shared.system.address_guard import has_interface
 
 RETRY_S, MAX_RETRY_S = 0.1, 2.0
 LOG_INTERVAL_S = 30.0  # between log lines about the same failure

@@ -10,7 +10,7 @@ import json
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvstore.shared.routes import parse_claim
+from kvstore.catalog.routes import parse_claim
 
 
 class Origin(NamedTuple):

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection
 
+from kvstore.catalog.instance import Instance, drain_key
 from kvstore.client import Client, ClientError, Compare, Op
 from kvstore.client.errors import LeaseNotFound, PermissionDenied
-from kvstore.services.readiness.retry_backoff import RetryBackoff
-from kvstore.shared.instance import Instance, drain_key
+from kvstore.services.retry_backoff import RetryBackoff
 
 
 class Rename:

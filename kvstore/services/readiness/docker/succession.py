@@ -7,6 +7,8 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable
 
+from kvstore.catalog.instance import prefix
+from kvstore.catalog.routes import ROUTES_ROOT
 from kvstore.client import Client, ClientError, Compare, Op, View
 from kvstore.client.errors import PermissionDenied
 from kvstore.client.recipes.own_keys import wait_event
@@ -14,11 +16,9 @@ from kvstore.client.results import KeyValue
 from kvstore.client.threads.cancellation import race
 from kvstore.services.readiness.docker.claim_index import ClaimIndex, Term, terms_of
 from kvstore.services.readiness.docker.lineage import Listing, claim_value, inherits, superseded
-from kvstore.services.readiness.retry_backoff import RetryBackoff
 from kvstore.services.readiness.route_claims import RENEW_S, known_owners
 from kvstore.services.readiness.stored import load
-from kvstore.shared.instance import prefix
-from kvstore.shared.routes import ROUTES_ROOT
+from kvstore.services.retry_backoff import RetryBackoff
 
 log = logging.getLogger(__name__)
 

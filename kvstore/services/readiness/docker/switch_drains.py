@@ -9,10 +9,10 @@ import asyncio
 import contextlib
 from collections.abc import Collection, Iterable
 
+from kvstore.catalog.instance import Instance, drain_key, switched_container
 from kvstore.client import Client, ClientError, Compare, Op
 from kvstore.client.errors import PermissionDenied
-from kvstore.services.readiness.retry_backoff import RetryBackoff
-from kvstore.shared.instance import Instance, drain_key, switched_container
+from kvstore.services.retry_backoff import RetryBackoff
 
 
 class SwitchDrains:

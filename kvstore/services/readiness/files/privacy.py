@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvstore.catalog.access import ALLOW_ALL, PASSWORD_ENTRY, allow_problem, plain_spelling, split_entries
+from kvstore.catalog.instance import Instance, may_be_same_address
 from kvstore.services.readiness.files.service_file import InvalidServiceFile, ServiceDefinition
-from kvstore.shared.access import ALLOW_ALL, PASSWORD_ENTRY, allow_problem, plain_spelling, split_entries
-from kvstore.shared.instance import Instance, may_be_same_address
 
 
 def check_privacy(services: Sequence[tuple[ServiceDefinition, Instance]]) -> None:

@@ -27,7 +27,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from kvstore.shared.instance import Instance, split_address
+from kvstore.catalog.instance import Instance, split_address
 
 NAME_PREFIX = "kv:"
 PLACEHOLDER = "kv:none"

@@ -24,6 +24,8 @@ import os
 from collections.abc import AsyncIterator, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.routes import RouteTable
 from kvstore.services.routing.differences import LastInstances
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.haproxy.plan import (
@@ -53,8 +55,6 @@ from kvstore.services.routing.haproxy.pool_plan import (
 from kvstore.services.routing.haproxy.runtime_api import ANSWER_TIMEOUT_S, COMMANDS_PER_WRITE, Connection
 from kvstore.services.routing.haproxy.updater import ANSWER_DELAY_S, HaproxyUpdater, abridged, log_commands
 from kvstore.services.routing.proxy_updater import ProxyError
-from kvstore.shared.instance import Instance
-from kvstore.shared.routes import RouteTable
 
 NO_SLOTS = "/"  # a slot prefix that no server's name can have
 SEARCHED_NAMES_MAX = 100  # Searching a backend's state for more servers takes longer than parsing all of it.

@@ -15,8 +15,8 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping
 
+from kvstore.catalog.routes import RouteTable
 from kvstore.services.routing.haproxy.plan import UnreadableState
-from kvstore.shared.routes import RouteTable
 
 MAP = "/dev/null"
 """The name of the map. HAProxy 2 names a map after the file that holds its initial content, which is empty here."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from kvstore.shared.instance import split_address
+from kvstore.catalog.instance import split_address
 
 CONTROL_PLANE = "xds@kvstore"  # the name of a static cluster in Envoy; "@" keeps it apart from services
 _TLS = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext"

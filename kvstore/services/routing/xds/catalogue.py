@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.routes import RouteTable
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.xds.endpoints import assignment, endpoints
 from kvstore.services.routing.xds.kinds import Journal, Kind, Resource, Snapshot, resource
@@ -20,8 +22,6 @@ from kvstore.services.routing.xds.resources import (
     grpc_listener,
     route,
 )
-from kvstore.shared.instance import Instance
-from kvstore.shared.routes import RouteTable
 
 MAX_ZONES = 1024  # number of zones whose endpoints are cached, per service
 MAX_UNUSED = 100

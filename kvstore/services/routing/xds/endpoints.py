@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from envoy.config.core.v3 import health_check_pb2
 from envoy.config.endpoint.v3 import endpoint_pb2
 
-from kvstore.shared.instance import DEFAULT_WEIGHT, Instance, split_address
+from kvstore.catalog.instance import DEFAULT_WEIGHT, Instance, split_address
 
 HEALTHY, DRAINING = health_check_pb2.HealthStatus.HEALTHY, health_check_pb2.HealthStatus.DRAINING
 

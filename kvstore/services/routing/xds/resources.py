@@ -27,9 +27,9 @@ from envoy.extensions.http.early_header_mutation.header_mutation.v3 import heade
 from envoy.extensions.upstreams.http.v3 import http_protocol_options_pb2
 from google.protobuf import any_pb2, message
 
+from kvstore.catalog.instance import join_address
+from kvstore.catalog.routes import UNTRUSTED_HEADERS, RouteTable
 from kvstore.services.routing.xds.kinds import Resource, resource
-from kvstore.shared.instance import join_address
-from kvstore.shared.routes import UNTRUSTED_HEADERS, RouteTable
 
 OPTIONS = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 PREVIOUS_HOSTS = "type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate"

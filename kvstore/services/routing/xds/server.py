@@ -10,10 +10,10 @@ from typing import Any
 
 import grpc
 
+from kvstore.catalog.instance import join_address
 from kvstore.services.routing.xds.catalogue import Catalogue
 from kvstore.services.routing.xds.session import NackLog, Session
 from kvstore.services.routing.xds.subscriptions import DeltaSubscription, SotwSubscription, Subscription
-from kvstore.shared.instance import join_address
 from kvstore.transport.tls.reloaded import ReloadableValue
 
 SERVICE = "envoy.service.discovery.v3.AggregatedDiscoveryService"

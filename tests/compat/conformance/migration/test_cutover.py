@@ -10,10 +10,10 @@ import grpc
 import pytest
 from google.protobuf.wrappers_pb2 import BytesValue
 
-from kvstore.backup import live_successor
-from kvstore.backup.live_successor import verify_successor
-from kvstore.backup.migration_stores import MigrationFailed, MigrationStore
 from kvstore.client import Client, Tls
+from kvstore.migration import live_successor
+from kvstore.migration.live_successor import verify_successor
+from kvstore.migration.migration_stores import MigrationFailed, MigrationStore
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.support.etcd.migration import TIMEOUT_S, assert_same_revisions, migration_pair
 from tests.support.programs import run_kvctl

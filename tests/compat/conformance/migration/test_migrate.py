@@ -8,8 +8,8 @@ import time
 import grpc
 import pytest
 
-from kvstore.backup.migration_stores import Change, MigrationStore
 from kvstore.client import Client
+from kvstore.migration.migration_stores import Change, MigrationStore
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.support.etcd.migration import TIMEOUT_S, MigrationPair, assert_same_revisions, migration_pair
 from tests.support.etcd.snapshots import contents, output_of, populate

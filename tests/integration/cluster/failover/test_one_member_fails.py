@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
+from kvstore.catalog.instance import Instance
 from kvstore.client import Client
 from kvstore.pb.etcdserverpb_pb2 import MoveLeaderRequest
 from kvstore.services.readiness.registration import Registration
-from kvstore.shared.instance import Instance
 from tests.integration.cluster.failover.faults import FAULTS, faulty_cluster, member_with_id
 from tests.support.relay import ROUTES, endpoints_through
 from tools.launcher.waiting import until

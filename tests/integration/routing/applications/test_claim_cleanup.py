@@ -7,11 +7,11 @@ from random import Random
 
 import pytest
 
+from kvstore.catalog.instance import Instance, encode, prefix
+from kvstore.catalog.routes import claims_prefix
 from kvstore.client import Client
 from kvstore.services.readiness import route_claims
 from kvstore.services.readiness.route_claims import RouteClaims
-from kvstore.shared.instance import Instance, encode, prefix
-from kvstore.shared.routes import claims_prefix
 from tests.support.depth import scaled
 from tools.launcher.waiting import until
 

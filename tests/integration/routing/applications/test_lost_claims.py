@@ -5,12 +5,12 @@ import itertools
 
 import pytest
 
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route
 from kvstore.client import Client
 from kvstore.client.threads.cancellation import stop
 from kvstore.services.readiness import route_claims
 from kvstore.services.readiness.route_claims import RouteClaims
-from kvstore.shared.instance import Instance
-from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route
 from tools.launcher.waiting import until
 
 ROUTE = "shop.example"

@@ -1,9 +1,9 @@
 """Writes a model's Site to the store, and runs a web server for each replica."""
 
+from kvstore.catalog.instance import Instance, drain_key, drain_value, encode
+from kvstore.catalog.routes import CLAIM_VALUE, claim_key, parse_route
+from kvstore.catalog.shares import TrafficSplit, encode_share, share_key
 from kvstore.client import Op
-from kvstore.shared.instance import Instance, drain_key, drain_value, encode
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
-from kvstore.shared.shares import TrafficSplit, encode_share, share_key
 from tests.integration.routing.changes.model import CANARY, Replica, Site
 from tests.support.routing.instances import name_responder
 from tools.launcher.routing import http_server

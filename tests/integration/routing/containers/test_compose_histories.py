@@ -16,10 +16,10 @@ import socket
 import aiohttp
 import pytest
 
+from kvstore.catalog.address_guard import RUN_VARIABLE
 from kvstore.cli.commands.status import sources
 from kvstore.client import Client
 from kvstore.client.threads.cancellation import stop
-from kvstore.shared.system.address_guard import RUN_VARIABLE
 from kvstore.up.report.build import build
 from kvstore.up.report.entries import SERVED
 from kvstore.up.report.facts import Facts, Part

@@ -15,7 +15,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from kvstore.shared.system.address_guard import RUN_VARIABLE
+from kvstore.catalog.address_guard import RUN_VARIABLE
 from tests.integration.routing.containers.starts import DOCKER, END_S, ENGINES, PODMAN, Rule, generate
 from tests.support.depth import scaled
 from tests.support.fixtures.docker import document

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.services.routing.builtin.retry import MAX_DELIVERIES, Fault
+from kvstore.catalog.address_guard import own_guard
+from kvstore.services.proxy.retry import MAX_DELIVERIES, Fault
 from kvstore.services.routing.directory import Directory
-from kvstore.shared.system.address_guard import own_guard
 from tests.support.routing.instances import local_proxy, name_responder, read_head
 from tools.launcher.waiting import until
 

@@ -7,16 +7,16 @@ import struct
 import pytest
 import uvloop
 
-from kvstore.services.routing.builtin.ejection import EjectionPolicy
-from kvstore.services.routing.builtin.holding.listed import Phase, RouteState
-from kvstore.services.routing.builtin.holding.moved import MovedRoutes
-from kvstore.services.routing.builtin.holding.requests import MAX_BYTES, MAX_REQUESTS, HeldRequests
-from kvstore.services.routing.builtin.messages import Request
-from kvstore.services.routing.builtin.retry import Fault, RetryBudget
-from kvstore.services.routing.builtin.upstreams import Timeouts
+from kvstore.catalog import address_guard
+from kvstore.catalog.routes import Claim, RouteTable, parse_route
+from kvstore.services.proxy.ejection import EjectionPolicy
+from kvstore.services.proxy.holding.listed import Phase, RouteState
+from kvstore.services.proxy.holding.moved import MovedRoutes
+from kvstore.services.proxy.holding.requests import MAX_BYTES, MAX_REQUESTS, HeldRequests
+from kvstore.services.proxy.messages import Request
+from kvstore.services.proxy.retry import Fault, RetryBudget
+from kvstore.services.proxy.upstreams import Timeouts
 from kvstore.services.routing.directory import Directory
-from kvstore.shared.routes import Claim, RouteTable, parse_route
-from kvstore.shared.system import address_guard
 from tests.support.routing.instances import instance, local_proxy, name_responder, read_head
 from tests.support.tcp_server import tcp_server
 from tools.launcher.ports import free_ports

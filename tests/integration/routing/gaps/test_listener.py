@@ -10,10 +10,10 @@ import sys
 import pytest
 import uvloop
 
-from kvstore.services.routing.builtin import listener
-from kvstore.services.routing.builtin.proxy import BuiltinProxy
-from kvstore.services.routing.builtin.service import Options
-from kvstore.shared.instance import split_address
+from kvstore.catalog.instance import split_address
+from kvstore.services.proxy import listener
+from kvstore.services.proxy.proxy import BuiltinProxy
+from kvstore.services.proxy.service import Options
 from kvstore.shared.system.listening import listen
 from tests.support.routing.instances import local_proxy, name_responder, read_head
 from tools.launcher.certificates import Authority, client_context

@@ -1,13 +1,13 @@
 """Each row of the resolver's table, with exact times. The proxy starts at 0, and holds requests for 20 s."""
 
-from kvstore.services.routing.builtin.balance import LoadBalancer
-from kvstore.services.routing.builtin.ejection import EjectionPolicy
-from kvstore.services.routing.builtin.holding.resolver import Failure, Forward, Hold, Reject, Resolver
-from kvstore.services.routing.builtin.listings import Listings
-from kvstore.services.routing.builtin.upstreams import Timeouts, Upstream
-from kvstore.shared.instance import Instance
-from kvstore.shared.routes import Claim, RouteTable, parse_route
-from kvstore.shared.system.own_ports import OwnPorts
+from kvstore.catalog.instance import Instance
+from kvstore.catalog.routes import Claim, RouteTable, parse_route
+from kvstore.services.proxy.balance import LoadBalancer
+from kvstore.services.proxy.ejection import EjectionPolicy
+from kvstore.services.proxy.holding.resolver import Failure, Forward, Hold, Reject, Resolver
+from kvstore.services.proxy.listings import Listings
+from kvstore.services.proxy.own_ports import OwnPorts
+from kvstore.services.proxy.upstreams import Timeouts, Upstream
 
 SHOP, API = "shop.example", "shop.example/api"
 HOLD_S = 20.0

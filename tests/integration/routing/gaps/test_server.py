@@ -11,16 +11,16 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from kvstore.catalog.instance import Instance, encode, split_address
+from kvstore.catalog.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route
 from kvstore.client import Client
 from kvstore.services.certificates.secret import create_secret, read_secret
+from kvstore.services.proxy.access_log import AccessLog
+from kvstore.services.proxy.service import Options
+from kvstore.services.proxy.startup import health
+from kvstore.services.proxy.startup.config import HttpsConfig, Ports, ProxyConfig
+from kvstore.services.proxy.startup.server import ProxyServer
 from kvstore.services.routing import saved_state
-from kvstore.services.routing.builtin.access_log import AccessLog
-from kvstore.services.routing.builtin.service import Options
-from kvstore.services.routing.builtin.startup import health
-from kvstore.services.routing.builtin.startup.config import HttpsConfig, Ports, ProxyConfig
-from kvstore.services.routing.builtin.startup.server import ProxyServer
-from kvstore.shared.instance import Instance, encode, split_address
-from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route
 from kvstore.shared.system import sd_notify
 from kvstore.shared.system.listening import listen
 from tests.support.routing.instances import echo, read_head

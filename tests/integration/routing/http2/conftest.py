@@ -6,7 +6,7 @@ import logging
 import pytest
 
 from kvstore.services.certificates.context import offer_http2
-from kvstore.services.routing.builtin.certificates import Certificates
+from kvstore.services.proxy.certificates import Certificates
 from tests.integration.routing.http2.site import HOSTS, Site
 from tests.support.routing.instances import local_proxy
 from tools.launcher.certificates import Authority

@@ -7,12 +7,12 @@ import aiohttp
 import pytest
 from ngh2 import ErrorCode
 
-from kvstore.services.routing.builtin.clients import CHECK_S
-from kvstore.services.routing.builtin.http2 import admission
-from kvstore.services.routing.builtin.http2.budget import BUDGET_BYTES, MIN_READ_BYTES
-from kvstore.services.routing.builtin.http2.codec import STREAM_WINDOW_BYTES
-from kvstore.services.routing.builtin.http2.stream import RESPONSE_S, active_streams
-from kvstore.services.routing.builtin.upstreams import Timeouts
+from kvstore.services.proxy.clients import CHECK_S
+from kvstore.services.proxy.http2 import admission
+from kvstore.services.proxy.http2.budget import BUDGET_BYTES, MIN_READ_BYTES
+from kvstore.services.proxy.http2.codec import STREAM_WINDOW_BYTES
+from kvstore.services.proxy.http2.stream import RESPONSE_S, active_streams
+from kvstore.services.proxy.upstreams import Timeouts
 from tests.integration.routing.http2.site import DATA, digest
 from tools.launcher.certificates import client_context
 from tools.launcher.waiting import until

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from kvstore.services.routing.builtin.access_log import AccessLog
-from kvstore.services.routing.builtin.upstreams import Timeouts
+from kvstore.services.proxy.access_log import AccessLog
+from kvstore.services.proxy.upstreams import Timeouts
 from tests.integration.routing.http2.clients import Curl, Httpx, Java, Request, RequestFailed
 from tests.integration.routing.http2.site import DATA, digest
 from tools.launcher.waiting import until

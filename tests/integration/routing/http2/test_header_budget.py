@@ -1,7 +1,7 @@
 """The headers of the open streams of a connection share one budget."""
 
-from kvstore.services.routing.builtin.http2.session import LARGE_HEADS
-from kvstore.services.routing.builtin.messages import MAX_HEAD_BYTES
+from kvstore.services.proxy.http2.session import LARGE_HEADS
+from kvstore.services.proxy.messages import MAX_HEAD_BYTES
 
 
 async def test_a_closed_stream_returns_its_part_of_the_budget(start):

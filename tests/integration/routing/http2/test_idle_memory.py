@@ -6,10 +6,10 @@ from unittest.mock import Mock
 import aiohttp
 import pytest
 
-from kvstore.services.routing.builtin.clients import MIN_IDLE_S, Clients
-from kvstore.services.routing.builtin.connection import Connection
-from kvstore.services.routing.builtin.headers import NO_PROXIES
-from kvstore.services.routing.builtin.http2.malformed import PendingHeads
+from kvstore.services.proxy.clients import MIN_IDLE_S, Clients
+from kvstore.services.proxy.connection import Connection
+from kvstore.services.proxy.headers import NO_PROXIES
+from kvstore.services.proxy.http2.malformed import PendingHeads
 from tests.support.routing import raw_http2 as h2
 from tools.launcher.certificates import client_context
 from tools.launcher.waiting import until

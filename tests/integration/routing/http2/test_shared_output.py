@@ -9,7 +9,7 @@ import ssl
 
 import pytest
 
-from kvstore.services.routing.builtin import tls
+from kvstore.services.proxy import tls
 from tests.integration.routing.http2.site import DATA, HOSTS
 from tools.launcher.certificates import client_context
 

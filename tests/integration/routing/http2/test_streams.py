@@ -5,10 +5,10 @@ import asyncio
 import pytest
 from ngh2 import ErrorCode, Setting
 
-from kvstore.services.routing.builtin.client import LINGERING_S
-from kvstore.services.routing.builtin.upstreams import Timeouts
+from kvstore.catalog.routes import Claim, RouteTable, parse_route
+from kvstore.services.proxy.client import LINGERING_S
+from kvstore.services.proxy.upstreams import Timeouts
 from kvstore.services.routing.directory import Directory
-from kvstore.shared.routes import Claim, RouteTable, parse_route
 from tests.integration.routing.http2.site import DATA, HOSTS
 from tests.support.routing.instances import instance, name_responder
 from tools.launcher.routing import http_server

@@ -15,13 +15,13 @@ from collections import Counter
 import pytest
 from aiohttp import web
 
+from kvstore.catalog.instance import format_time
 from kvstore.services.certificates import issuer
 from kvstore.services.certificates.feed import CertificateFeed, Mirror
 from kvstore.services.certificates.records import ROOT, Site, authority_name
 from kvstore.services.certificates.schedule import DAY, HOUR
 from kvstore.services.certificates.secret import read_secret
 from kvstore.services.certificates.worker_process import AuthoritySettings, WorkerProcess
-from kvstore.shared.instance import format_time
 from tests.integration.routing.https.world import running_world, unresolved
 from tests.support.routing.sites import site
 from tools.launcher.waiting import until

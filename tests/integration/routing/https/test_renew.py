@@ -6,11 +6,11 @@ import time
 
 import pytest
 
+from kvstore.catalog import instance
+from kvstore.catalog.routes import CLAIM_VALUE, claim_key, parse_route
 from kvstore.cli.commands.services import renew
 from kvstore.client.sync import Client
 from kvstore.services.certificates.records import ROOT, Account, Certificate, Order, encode
-from kvstore.shared import instance
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from tests.support.programs import run_kvctl
 from tests.support.routing.sites import site
 from tools.launcher.certificates import Authority

@@ -3,8 +3,8 @@
 import aiohttp
 import pytest
 
+from kvstore.catalog.routes import ROUTES_ROOT
 from kvstore.client import Client
-from kvstore.shared.routes import ROUTES_ROOT
 from tests.support.routing import sites
 from tools.launcher.ports import free_ports
 from tools.launcher.waiting import until

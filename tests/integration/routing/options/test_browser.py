@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvstore.shared.access import Access
+from kvstore.catalog.access import Access
 from tests.integration.console.browser import chromium
 from tests.integration.routing.options.conftest import TEXT
 from tests.integration.routing.private.visits import ENTRIES, TEAM

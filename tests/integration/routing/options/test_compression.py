@@ -11,9 +11,9 @@ from compression import zstd
 
 import pytest
 
-from kvstore.services.routing.builtin.exchange import BUFFER_BYTES
-from kvstore.services.routing.builtin.rewriting import encoders
-from kvstore.services.routing.builtin.rewriting.encoders import StreamEncoder
+from kvstore.services.proxy.exchange import BUFFER_BYTES
+from kvstore.services.proxy.rewriting import encoders
+from kvstore.services.proxy.rewriting.encoders import StreamEncoder
 from tests.integration.routing.options.conftest import TEXT
 from tests.support.depth import scaled
 from tools.launcher.waiting import until

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from kvstore.shared.access import Access
+from kvstore.catalog.access import Access
 from tests.integration.routing.private.visits import ENTRIES, TEAM
 from tests.support.depth import scaled
 from tests.support.routing.instances import local_proxy, name_responder

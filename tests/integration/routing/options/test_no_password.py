@@ -2,7 +2,7 @@
 
 import aiohttp
 
-from kvstore.shared.access import Access
+from kvstore.catalog.access import Access
 from tests.integration.routing.private.visits import ENTRIES, TEAM
 from tests.support.routing.instances import echo, local_proxy
 

@@ -10,12 +10,12 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from kvstore.catalog.instance import State, decode
+from kvstore.catalog.routes import CLAIM_VALUE, claim_key, parse_route
 from kvstore.client import Client
-from kvstore.services.routing.builtin.headers import TrustedProxies
-from kvstore.services.routing.builtin.upstreams import Timeouts
+from kvstore.services.proxy.headers import TrustedProxies
+from kvstore.services.proxy.upstreams import Timeouts
 from kvstore.services.routing.directory import Directory
-from kvstore.shared.instance import State, decode
-from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from tests.support.routing.instances import echo, local_proxy, read_head
 from tools.launcher.ports import free_ports
 from tools.launcher.routing import http_server

@@ -5,14 +5,14 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.catalog.access import Access
+from kvstore.catalog.instance import Instance, encode
+from kvstore.catalog.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route, rules_key
+from kvstore.catalog.shares import TrafficSplit, encode_share, share_key
 from kvstore.client import Client
 from kvstore.client.threads.cancellation import stop
 from kvstore.services.readiness.route_claims import RouteClaims
 from kvstore.services.readiness.stored import load_routes
-from kvstore.shared.access import Access
-from kvstore.shared.instance import Instance, encode
-from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route, rules_key
-from kvstore.shared.shares import TrafficSplit, encode_share, share_key
 from tests.integration.routing.private.visits import ENTRIES, GUEST, OFFICE, OUTSIDE, TEAM, request, visit
 from tests.integration.routing.switching.site import outcome
 from tools.launcher.waiting import until

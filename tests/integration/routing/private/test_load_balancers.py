@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.discovery import announce
-from kvstore.services.routing.builtin.headers import TrustedProxies
+from kvstore.services.proxy.headers import TrustedProxies
 from tests.integration.routing.http2.site import run
 from tests.integration.routing.https.world import World
 from tests.integration.routing.private.visits import (

@@ -5,11 +5,11 @@ import socket
 import pytest
 from aiohttp import web
 
+from kvstore.catalog.access import Access
+from kvstore.catalog.route_rules import RouteRules
+from kvstore.catalog.routes import Claim, RouteTable, parse_route
+from kvstore.catalog.shares import TrafficSplit
 from kvstore.services.routing.directory import Directory
-from kvstore.shared.access import Access
-from kvstore.shared.route_rules import RouteRules
-from kvstore.shared.routes import Claim, RouteTable, parse_route
-from kvstore.shared.shares import TrafficSplit
 from tests.integration.routing.private.visits import ENTRIES, GUEST, OFFICE, OUTSIDE, TEAM, request, visit
 from tests.support.routing.instances import instance, local_proxy, name_responder, raw_responder
 from tools.launcher.routing import http_server

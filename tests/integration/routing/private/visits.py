@@ -6,7 +6,7 @@ import contextlib
 
 from aiohttp import web
 
-from kvstore.shared.access import password_entry
+from kvstore.catalog.access import password_entry
 
 OFFICE, OUTSIDE, BALANCER = "127.1.0.5", "127.2.0.9", "127.1.0.200"
 OFFICE_NETWORK = "127.1.0.0/16"  # It contains the load balancer too.

@@ -8,9 +8,9 @@ import asyncio
 import logging
 import sys
 
+from kvstore.catalog.instance import Instance
 from kvstore.client import Client
 from kvstore.services.readiness.registration import Registration
-from kvstore.shared.instance import Instance
 
 TTL_MS = 2_000
 """The default of `kvctl announce`."""

@@ -10,9 +10,9 @@ import logging
 import sys
 from random import Random
 
+from kvstore.catalog.instance import Instance
 from kvstore.client import Client
 from kvstore.services.readiness.registration import Registration
-from kvstore.shared.instance import Instance
 from tools.launcher.waiting import until
 
 DURATION_S = 12

@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from kvstore.services.routing.builtin.pool import LISTED_PROBES, PROBE_S
-from kvstore.shared.instance import Instance, encode
+from kvstore.catalog.instance import Instance, encode
+from kvstore.services.proxy.pool import LISTED_PROBES, PROBE_S
 from tests.support.routing.machine import network, running_machine
 from tools.launcher.programs import KVCTL, require_program
 

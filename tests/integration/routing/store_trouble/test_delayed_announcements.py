@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
+from kvstore.catalog.instance import Instance, encode
 from kvstore.client import Client, ClientError
 from kvstore.client.rpc.methods import ANNOUNCE
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest
 from kvstore.services.readiness.stream_machine import State
 from kvstore.services.readiness.streamed import StreamRegistration
 from kvstore.services.readiness.terms import Terms
-from kvstore.shared.instance import Instance, encode
 from tools.launcher.cluster import running_cluster
 from tools.launcher.waiting import until
 

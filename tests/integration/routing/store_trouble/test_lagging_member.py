@@ -5,9 +5,9 @@ import json
 
 import pytest
 
+from kvstore.catalog.instance import Instance, encode
 from kvstore.client import Client
 from kvstore.discovery import Instances
-from kvstore.shared.instance import Instance, encode
 from tests.support.routing.stalled_disk import stalled_disk
 from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
 from tools.launcher.process import Programs

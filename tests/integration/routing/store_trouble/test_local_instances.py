@@ -10,15 +10,16 @@ from dataclasses import replace
 import aiohttp
 import pytest
 
+from kvstore.catalog import address_guard
+from kvstore.catalog.instance import Instance, State, drain_key, drain_value, encode
+from kvstore.catalog.routes import ROUTES_ROOT
 from kvstore.client import Client
 from kvstore.client.errors import NoSpace
+from kvstore.services.proxy.startup import server
+from kvstore.services.proxy.startup.config import Ports, ProxyConfig
 from kvstore.services.readiness import local_proxy, route_claims
 from kvstore.services.readiness.registration import Registration
-from kvstore.services.routing.builtin.startup import server
-from kvstore.services.routing.builtin.startup.config import Ports, ProxyConfig
-from kvstore.shared.instance import Instance, State, drain_key, drain_value, encode
-from kvstore.shared.routes import ROUTES_ROOT
-from kvstore.shared.system import address_guard, local_instances
+from kvstore.shared.system import local_instances
 from tests.support.routing.instances import name_responder
 from tools.launcher.cluster import running_cluster
 from tools.launcher.routing import http_server

@@ -16,6 +16,8 @@ import bcrypt
 import pytest
 from aiohttp import web
 
+from kvstore.catalog.instance import ROOT, prefix
+from kvstore.catalog.routes import claims_prefix
 from kvstore.client import Client, ClientError
 from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.rpc.methods import MOVE_LEADER, USER_ADD
@@ -23,8 +25,6 @@ from kvstore.member.api.tokens import SWEEP_EVERY_S
 from kvstore.member.settings.config import load
 from kvstore.pb.etcdserverpb_pb2 import AuthUserAddRequest, MoveLeaderRequest
 from kvstore.services.readiness.route_claims import RENEW_S
-from kvstore.shared.instance import ROOT, prefix
-from kvstore.shared.routes import claims_prefix
 from tests.integration.routing.store_trouble import announcers, small_member
 from tools.launcher.cluster import running_cluster
 from tools.launcher.routing import environment, http_server

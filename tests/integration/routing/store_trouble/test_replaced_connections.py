@@ -7,11 +7,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from kvstore.catalog.instance import Instance, decode
 from kvstore.client import Client
 from kvstore.services.readiness.stream_machine import State
 from kvstore.services.readiness.streamed import StreamRegistration
 from kvstore.services.readiness.terms import Terms
-from kvstore.shared.instance import Instance, decode
 from tests.support.relay import ROUTES, endpoints_through
 from tests.support.tcp_server import tcp_server
 from tools.launcher.cluster import running_cluster

@@ -7,12 +7,12 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from kvstore.catalog.instance import Instance
 from kvstore.client import Client
 from kvstore.client.lease import Renewals
 from kvstore.client.transport.stream import Stream
 from kvstore.services.readiness.streamed import StreamRegistration
 from kvstore.services.readiness.terms import Terms
-from kvstore.shared.instance import Instance
 from tools.launcher.cluster import running_cluster
 from tools.launcher.waiting import until
 

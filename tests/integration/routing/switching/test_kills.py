@@ -7,16 +7,16 @@ from random import Random
 
 import pytest
 
+from kvstore.catalog.candidates import candidates
+from kvstore.catalog.instance import ROOT, Instance, State, encode
+from kvstore.catalog.instance_table import InstanceTable, Item
+from kvstore.catalog.shares import TrafficSplit, encode_share, share_key
 from kvstore.client import Client
 from kvstore.services.deployment import switch as switch_module
 from kvstore.services.deployment import writes as writes_module
 from kvstore.services.deployment.observation import Request, SwitchFailed
 from kvstore.services.deployment.observer import Surroundings
 from kvstore.services.deployment.switch import Switch
-from kvstore.shared.candidates import candidates
-from kvstore.shared.instance import ROOT, Instance, State, encode
-from kvstore.shared.instance_table import InstanceTable, Item
-from kvstore.shared.shares import TrafficSplit, encode_share, share_key
 
 STORES = ("kvstore",)
 pytestmark = pytest.mark.slow

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 from aiohttp import web
 
-from kvstore.shared.system.address_guard import own_guard
+from kvstore.catalog.address_guard import own_guard
 from tests.integration.routing.switching.site import outcome
 
 STORES = ("kvstore",)

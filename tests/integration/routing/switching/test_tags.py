@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.shared.instance import ROOT, Instance, State, drained_key, encode
-from kvstore.shared.shares import share_key
+from kvstore.catalog.instance import ROOT, Instance, State, drained_key, encode
+from kvstore.catalog.shares import share_key
 from tests.integration.routing.switching.site import IN_PROGRESS, outcome, serving, until_serving
 
 STORES = ("kvstore",)

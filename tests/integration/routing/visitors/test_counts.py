@@ -10,11 +10,11 @@ from collections import Counter
 import pytest
 from aiohttp import web
 
-from kvstore.services.routing.builtin import proxy
-from kvstore.services.routing.builtin.responses import ABANDONED_CAUSE, RECENT_S, Responses
-from kvstore.services.routing.builtin.startup.details import recent_responses, unusable_instances
-from kvstore.services.routing.builtin.status import ProxyMetrics
-from kvstore.services.routing.builtin.upstreams import Timeouts
+from kvstore.services.proxy import proxy
+from kvstore.services.proxy.responses import ABANDONED_CAUSE, RECENT_S, Responses
+from kvstore.services.proxy.startup.details import recent_responses, unusable_instances
+from kvstore.services.proxy.status import ProxyMetrics
+from kvstore.services.proxy.upstreams import Timeouts
 from kvstore.services.routing.directory import Directory
 from tests.support.routing.instances import local_proxy
 from tests.support.tcp_server import busy_server

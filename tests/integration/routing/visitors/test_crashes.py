@@ -8,8 +8,8 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from kvstore.services.routing.builtin.upstreams import Timeouts
-from kvstore.shared.system.address_guard import own_guard
+from kvstore.catalog.address_guard import own_guard
+from kvstore.services.proxy.upstreams import Timeouts
 from tests.support.routing.instances import local_proxy, name_responder, read_head
 from tools.launcher.waiting import until
 

@@ -7,9 +7,9 @@ import struct
 
 import pytest
 
-from kvstore.services.routing.builtin.listener import Listener
-from kvstore.services.routing.builtin.proxy import BuiltinProxy
-from kvstore.services.routing.builtin.service import Options
+from kvstore.services.proxy.listener import Listener
+from kvstore.services.proxy.proxy import BuiltinProxy
+from kvstore.services.proxy.service import Options
 from kvstore.shared.system.listening import listen
 from tests.support.routing.instances import local_proxy, name_responder, read_head
 from tools.launcher.waiting import until

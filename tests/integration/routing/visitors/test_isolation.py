@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from kvstore.services.routing.builtin.headers import TrustedProxies
+from kvstore.services.proxy.headers import TrustedProxies
 from tests.support.routing.instances import local_proxy, raw_responder, read_head
 from tools.launcher.waiting import until
 

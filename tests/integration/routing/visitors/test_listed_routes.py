@@ -6,14 +6,14 @@ from dataclasses import replace
 import pytest
 from aiohttp import web
 
-from kvstore.services.routing.builtin.holding.listed import Phase
-from kvstore.services.routing.builtin.retry import RetryBudget
-from kvstore.services.routing.builtin.startup.details import served_sites
-from kvstore.services.routing.builtin.upstreams import Timeouts
+from kvstore.catalog.instance import State
+from kvstore.catalog.routes import Claim, RouteTable, parse_route
+from kvstore.catalog.shares import TrafficSplit
+from kvstore.services.proxy.holding.listed import Phase
+from kvstore.services.proxy.retry import RetryBudget
+from kvstore.services.proxy.startup.details import served_sites
+from kvstore.services.proxy.upstreams import Timeouts
 from kvstore.services.routing.directory import Directory
-from kvstore.shared.instance import State
-from kvstore.shared.routes import Claim, RouteTable, parse_route
-from kvstore.shared.shares import TrafficSplit
 from kvstore.shared.system.local_instances import WITHDRAWN
 from tests.support.routing.instances import close_immediately, local_proxy, name_responder
 from tests.support.tcp_server import busy_server

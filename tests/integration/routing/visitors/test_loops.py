@@ -7,8 +7,8 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from kvstore.services.routing.builtin.headers import MAX_PASSES
-from kvstore.shared.instance import split_address
+from kvstore.catalog.instance import split_address
+from kvstore.services.proxy.headers import MAX_PASSES
 from tests.support.routing.instances import local_proxy, name_responder
 from tools.launcher.programs import require_program, require_root
 
@@ -67,7 +67,7 @@ async def test_an_application_may_call_the_proxy_with_the_headers_that_it_receiv
 ON_ALL_ADDRESSES = """
 import subprocess
 from kvstore.shared.system.listening import listen
-from kvstore.shared.system.own_ports import OwnPorts
+from kvstore.services.proxy.own_ports import OwnPorts
 subprocess.run(["sh", "-ec", '''
     ip link set lo up; ip link add br0 up type bridge
     ip addr add 10.9.0.1/24 dev br0; ip addr add 10.9.0.2/24 dev br0; ip addr add fd00::1/64 dev br0 nodad

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from kvstore.services.routing.builtin.upstreams import Timeouts
+from kvstore.services.proxy.upstreams import Timeouts
 from tests.support.routing.instances import local_proxy, name_responder, raw_responder, read_head
 from tools.launcher.waiting import until
 

@@ -1,7 +1,7 @@
 """Simulated announcers. Each one keeps an instance registered over a Readiness.Announce stream to any member."""
 
+from kvstore.catalog import instance
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse, KeepAlive, Withdraw
-from kvstore.shared import instance
 
 ANNOUNCE = "/kvstore.v1.Readiness/Announce"
 GRACE_S = 0.5

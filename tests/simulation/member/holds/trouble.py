@@ -10,12 +10,12 @@ dead host kept   the dead host's instances leave after their TTL, once the other
 from dataclasses import replace
 from functools import partial
 
+from kvstore.catalog.instance import Instance, encode
 from kvstore.client.errors import ConnectionLost
 from kvstore.guarantees.history import Violation
-from kvstore.services.readiness.retry_backoff import FIRST_PAUSE_S, MAX_PAUSE_S
 from kvstore.services.readiness.stream_keeper import renewal_pause_s
 from kvstore.services.readiness.stream_machine import StreamMachine
-from kvstore.shared.instance import Instance, encode
+from kvstore.services.retry_backoff import FIRST_PAUSE_S, MAX_PAUSE_S
 from tests.simulation.member.holds.announcers import ANNOUNCE, GRACE_S, Listener
 from tests.simulation.member.holds.schedule import AHEAD_S, SLACK_S
 from tests.simulation.member.schedule import Schedule, run_schedule

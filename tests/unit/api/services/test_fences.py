@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 from kvstore import errors
+from kvstore.catalog.instance import Instance, decode, encode
 from kvstore.client.errors import ConnectionLost, PermissionDenied
 from kvstore.member.commands import NOTHING, Kind, decode_commands
 from kvstore.member.replication.proposals import Outbox
@@ -14,7 +15,6 @@ from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, MemberRecord
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse, FenceRequest, Withdraw
 from kvstore.services.readiness.stream_machine import State, StreamMachine
 from kvstore.shared.author import NOBODY
-from kvstore.shared.instance import Instance, decode, encode
 
 ANNOUNCE, FENCE = "/kvstore.v1.Readiness/Announce", "/kvstore.v1.Readiness/Fence"
 LEASE = 9

@@ -2,8 +2,8 @@
 
 import pytest
 
+from kvstore.catalog.instance import State
 from kvstore.services.readiness.checks.probe import CheckTarget
-from kvstore.shared.instance import State
 from tests.support.fixtures.docker import containers_with, document, labelled, published
 
 

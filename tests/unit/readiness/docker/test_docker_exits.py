@@ -4,8 +4,8 @@ import logging
 
 import pytest
 
+from kvstore.catalog.routes import RouteTable
 from kvstore.services.readiness.docker.habits import PODMAN
-from kvstore.shared.routes import RouteTable
 from tests.support.fixtures.docker import document, labelled
 from tests.support.fixtures.docker_engine import PodmanEngine
 from tests.support.fixtures.docker_host import DockerHost

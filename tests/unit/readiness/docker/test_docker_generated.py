@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 import pytest
 
+from kvstore.catalog.instance import State
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
-from kvstore.shared.instance import State
 from tests.support.depth import scaled
 from tests.support.fixtures.docker import containers_with, document, event, labelled, published, states
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from kvstore.catalog.routes import Claim, RouteTable, parse_route
 from kvstore.services.readiness.docker.record import Listed
-from kvstore.shared.routes import Claim, RouteTable, parse_route
 from tests.support.fixtures.docker import document, event, labelled
 from tests.support.fixtures.docker_host import DockerHost
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from kvstore.shared.access import Access, password_entry
+from kvstore.catalog.access import Access, password_entry
 from tests.support.fixtures.docker import containers_with, document, published
 
 ENTRY = password_entry(b"team:5f0c")

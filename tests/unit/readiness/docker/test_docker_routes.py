@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.catalog.routes import NAME, parse_route
 from kvstore.services.readiness.docker.labels import ineffective_labels, service_of_route
-from kvstore.shared.routes import NAME, parse_route
 from tests.support.fixtures.docker import containers_with, document, event
 
 TWO_SERVICES = {"route": "shop.example", "port": "80", "admin.v1.port": "81", "zone": "z1", "check": "/up"}

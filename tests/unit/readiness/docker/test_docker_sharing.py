@@ -4,12 +4,12 @@ import random
 
 import pytest
 
+from kvstore.catalog.instance import Guard
 from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.lineage import Listing, Origin, superseded
 from kvstore.services.readiness.docker.plans import ContainerPlans
-from kvstore.shared.instance import Guard
 from tests.support.depth import scaled
 from tests.support.fixtures.docker import document, published
 

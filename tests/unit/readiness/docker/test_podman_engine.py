@@ -5,13 +5,13 @@ import asyncio
 import pytest
 from aiohttp import web
 
+from kvstore.catalog.instance import Guard
 from kvstore.client.threads.cancellation import stop
 from kvstore.services.readiness.docker import engine as engine_module
 from kvstore.services.readiness.docker import event_stream
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.description import Phase, read_container
-from kvstore.shared.instance import Guard
 from tests.support.fixtures.docker import document, healthcheck
 from tests.support.fixtures.docker_engine import PodmanEngine
 from tools.launcher.routing import http_server

@@ -2,13 +2,13 @@
 
 import pytest
 
+from kvstore.catalog.instance import Guard, encode
+from kvstore.catalog.instance_table import Item
 from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.plans import ContainerPlans
 from kvstore.services.routing.view import View
-from kvstore.shared.instance import Guard, encode
-from kvstore.shared.instance_table import Item
 from tests.support.fixtures.docker import HOST, document, published
 
 UP = Guard("this-boot", 1, "run")

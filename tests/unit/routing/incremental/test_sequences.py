@@ -6,14 +6,14 @@ from random import Random
 import dns.message
 import pytest
 
+from kvstore.catalog.instance import Guard, Instance, State, drain_key, encode, split_address
+from kvstore.catalog.instance_table import Item
+from kvstore.catalog.shares import TrafficSplit, weighted
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.dns_zone import FORMER_TARGET_S, Zone
 from kvstore.services.routing.setting_warnings import Setting, SettingWarnings, _settings
 from kvstore.services.routing.template_rendering import as_template_instances
 from kvstore.services.routing.view import View
-from kvstore.shared.instance import Guard, Instance, State, drain_key, encode, split_address
-from kvstore.shared.instance_table import Item
-from kvstore.shared.shares import TrafficSplit, weighted
 from tests.support.routing.instance_lists import instance_lists, random_instance
 
 

@@ -8,11 +8,11 @@ from envoy.config.route.v3 import route_pb2
 from envoy.extensions.filters.network.http_connection_manager.v3 import http_connection_manager_pb2
 from envoy.extensions.filters.network.tcp_proxy.v3 import tcp_proxy_pb2
 
+from kvstore.catalog.instance import Instance, State
 from kvstore.services.routing.xds.catalogue import Catalogue
 from kvstore.services.routing.xds.endpoints import DRAINING, HEALTHY, assignment, endpoints
 from kvstore.services.routing.xds.kinds import Kind
 from kvstore.services.routing.xds.resources import OPTIONS, EnvoyListener, parse_listener
-from kvstore.shared.instance import Instance, State
 from tests.support.routing.directories import set_instances
 
 

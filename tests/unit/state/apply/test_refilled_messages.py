@@ -3,8 +3,8 @@
 import pytest
 
 from kvstore.member.commands import Kind
+from kvstore.member.process_memory import anonymous_bytes
 from kvstore.pb import etcdserverpb_pb2 as pb
-from kvstore.shared.process_memory import anonymous_bytes
 from tests.unit.state.harness import Replica
 
 NAME = "n" * 100_000
