@@ -1,7 +1,5 @@
 """The built-in proxy's part of the training load. It uses only the packages that a build has."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

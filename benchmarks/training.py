@@ -4,8 +4,6 @@ gcc records how often each branch is taken (-fprofile-generate), and then places
 together (-fprofile-use). That helps single puts most, because members handle them with cold CPU caches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

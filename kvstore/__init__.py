@@ -4,6 +4,8 @@ Applications use kvstore.client, kvstore.discovery and kvstore.testing."""
 
 import sys
 
+lazy from kvstore.version import VERSION
+
 
 def __getattr__(name: str) -> str:
     """Loads `__version__` on first use, because the storage process imports this package and must stay small."""
@@ -16,6 +18,5 @@ def __getattr__(name: str) -> str:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}: {advice}")
     if name != "__version__":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from kvstore.version import VERSION
 
     return VERSION

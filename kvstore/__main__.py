@@ -4,14 +4,26 @@ The exit status is 0 after --help and --version, 2 for an invalid command line, 
 had to stop. After SIGTERM or SIGINT, the process terminates through that signal, as etcd does.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import signal
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
+lazy import platform
+
+lazy from kvstore import log
+lazy from kvstore.backup.etcd_directory import open_beside
+lazy from kvstore.cli.main import COMMANDS
+lazy from kvstore.cli.process import tell_terminal
+lazy from kvstore.member.server.fatal import DryRunFinished, MemberFailed, RestartRequested
+lazy from kvstore.member.server.member import run
+lazy from kvstore.member.settings import config
+lazy from kvstore.member.settings.help import usage
+lazy from kvstore.member.settings.values import ConfigError, FlagError
+lazy from kvstore.relay.command import grpc_proxy
+lazy from kvstore.relay.gateway import gateway
+lazy from kvstore.version import COMPILED, ETCD_VERSION, VERSION
 
 if TYPE_CHECKING:
     from kvstore.member.server.startup.data_directory import Predecessor
@@ -35,20 +47,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         argv.remove("start")
         argv.insert(1, "start")
     if argv[:1] == ["gateway"]:
-        from kvstore.relay.gateway import gateway
-
         gateway.main(argv[1:], prog_name="kvstore gateway")  # exits the process
     if argv[:1] == ["grpc-proxy"]:
-        from kvstore.relay.command import grpc_proxy
-
         grpc_proxy.main(argv[1:], prog_name="kvstore grpc-proxy")  # exits the process
-    from kvstore import log
-    from kvstore.member.settings import config
-    from kvstore.member.settings.values import ConfigError, FlagError
 
     if any(argument in ("-h", "-help", "--help") for argument in argv):
-        from kvstore.member.settings.help import usage
-
         return _print(usage())
     if any(argument in ("-version", "--version") for argument in argv):
         return _print(version_lines())
@@ -76,9 +79,6 @@ def _use_utf8() -> None:
 
 def _suggest_kvctl(argv: Sequence[str]) -> None:
     """Prints a hint on a terminal if the first argument is a command of kvctl."""
-    from kvstore.cli.main import COMMANDS
-    from kvstore.cli.process import tell_terminal
-
     if argv and argv[0] in COMMANDS:
         tell_terminal(f"Hint: kvstore is the server, and kvctl is its client: see `kvctl {argv[0]} --help`")
 
@@ -99,11 +99,6 @@ def _print(text: str) -> int:
 
 
 def _serve(settings: Config) -> int:
-    # Imported only after the flags have been validated, so that --help stays fast.
-    from kvstore import log
-    from kvstore.member.server.fatal import DryRunFinished, MemberFailed, RestartRequested
-    from kvstore.member.server.member import run
-
     for notice in settings.notices:
         log.warn(notice.message, setting=notice.setting, reason=notice.reason)
     try:
@@ -129,16 +124,10 @@ def _serve(settings: Config) -> int:
 
 def _take_over_etcd(settings: Config) -> tuple[DataDir, Predecessor | None]:
     """Opens a data directory that contains etcd's files."""
-    from kvstore.backup.etcd_directory import open_beside  # imported late because it is large
-
     return open_beside(settings)
 
 
 def version_lines() -> str:
-    import platform
-
-    from kvstore.version import COMPILED, ETCD_VERSION, VERSION
-
     build = "compiled" if COMPILED else "not compiled; installed with a C compiler, it is up to twice as fast"
     machine = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
     return "\n".join(

@@ -7,8 +7,6 @@ suffix. CLUSTER_VERSION also describes the snapshots, and stays at 3.5 so that e
 COMPILED is true if the hot path was compiled to C (setup.py).
 """
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 VERSION = "0.9.0"

@@ -4,8 +4,6 @@ Each module keeps only the serialized descriptor from protoc's output, and build
 kvstore/shared/proto_pool.py. The modules therefore depend neither on protoc's version nor on the default pool.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The behavior of candidates, and of pre-candidates, which only ask whether they could win an election (thesis 9.6)."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raft import follower, membership

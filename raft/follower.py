@@ -1,7 +1,5 @@
 """The behavior of followers, which get entries, snapshots and commit indexes from the leader of their term."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raft import membership

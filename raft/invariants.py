@@ -14,8 +14,6 @@ attributes of RaftLog (log.py).
      uncommitted, or two if the second reverts the voters that the first added. A later leader may know of fewer commits
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import pairwise
 

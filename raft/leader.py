@@ -6,8 +6,6 @@ that it lacks. One pass of the driver therefore costs one message per follower, 
 handled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING
 

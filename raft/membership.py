@@ -11,8 +11,6 @@ one if the entry is truncated; raft/log.py keeps the list. The quorums of two su
 A joint configuration needs a majority of each of its two sets of voters (thesis 4.3).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

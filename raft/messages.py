@@ -4,8 +4,6 @@
 the candidate would campaign in, because a pre-vote does not change any node's term.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raft.log import Entry

@@ -10,8 +10,6 @@ The driver calls tick(), step() and propose(), and then (DESIGN.md has the reaso
   6. It reads ready.to_read from its disk, and calls entries_read().
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -8,8 +8,6 @@
 Invariants: match < next. match never decreases while the leader leads, in whatever order replies arrive.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from enum import IntEnum
 

@@ -6,8 +6,6 @@ with a lower term is answered only so that its sender learns the current term. P
 message is dropped. Assertions check this node's own state and stay on in production.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random

@@ -5,8 +5,6 @@ numbers are never reused within a term, and a heartbeat response carries both th
 response cannot confirm a newer round (see etcd bug 20418).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from raft import membership

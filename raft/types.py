@@ -3,8 +3,6 @@
 Notation in traces and assertions: `n2@4` is node 2 in term 4, `10@4` is the entry at index 10 with term 4.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final

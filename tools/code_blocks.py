@@ -1,7 +1,5 @@
 """Extracts the code blocks of a Markdown page."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from dataclasses import dataclass

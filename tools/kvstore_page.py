@@ -1,7 +1,5 @@
 """Generates docs/generated/kvstore.md from the flags: python -m tools.kvstore_page > docs/generated/kvstore.md"""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 

@@ -3,8 +3,6 @@
 If DIRECTORY is given, it must contain the release's files. SHA256SUMS and CONTENTS are then written into it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import re

@@ -4,8 +4,6 @@
 hour of load. The member is otherwise unchanged.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import sys

@@ -8,8 +8,6 @@ The last byte of an interface's MAC address must be its index in the list. `tc n
 kernels are built without it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import heapq

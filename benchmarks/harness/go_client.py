@@ -1,7 +1,5 @@
 """A connection that sends the same frames as etcd's Go client, where they affect the CPU time of a server."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -5,8 +5,6 @@
 It responds to each line on stdin with the longest latency since the previous line, in seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

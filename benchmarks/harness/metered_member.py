@@ -8,8 +8,6 @@ loop is timed right after a long iteration, and the iteration's time is scaled t
 member uses asyncio's event loop, because uvloop does not expose its iterations. A reader may reset the file to zero.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import selectors

@@ -6,8 +6,6 @@ snapshot and the gapless log that follows it. (`open_store` and `store_errors` r
 holds the files.)
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -1,8 +1,6 @@
 """Applies archived log entries to a base snapshot, with the members' own state machine, and compares the result with
 what the leader recorded."""
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence

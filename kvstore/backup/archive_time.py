@@ -8,8 +8,6 @@ requested time several times or skip it. The result is then a list of candidates
 Each crossing is called a *cut*. A *span* is a base snapshot and the gapless log that follows it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 

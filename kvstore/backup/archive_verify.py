@@ -1,7 +1,5 @@
 """Reads every file of an archive, and reports what is corrupt, missing or stale."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from datetime import timedelta

@@ -3,8 +3,6 @@
 The member has already prepared a copy of its database without that history. This module installs the copy.
 """
 
-from __future__ import annotations
-
 import os
 
 from kvstore.member.replication import repair

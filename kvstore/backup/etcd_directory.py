@@ -10,8 +10,6 @@ decides what starting kvstore does in each phase:
 If a start is rejected, nothing is changed, and the error contains the commands that solve the problem.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

@@ -9,8 +9,6 @@ be committed. The next election decides whether they are kept: the members vote 
 as etcd's members would have.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

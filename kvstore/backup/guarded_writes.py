@@ -3,8 +3,6 @@
 Each write is guarded by the modification revision that its key had when the change was computed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence

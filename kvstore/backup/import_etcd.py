@@ -6,8 +6,6 @@ and compaction progress. Members and alarms are not loaded, because they belong 
 The package bulk_load loads the versions of keys, and this module loads everything else.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

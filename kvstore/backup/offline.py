@@ -5,8 +5,6 @@ whose log is corrupt, it contains only the database. After a takeover, a directo
 snapshot is made from kvstore's.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -5,8 +5,6 @@ corrupt. Both cases are handled in the same way: the missing or corrupt file is 
 work is planned again.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

@@ -5,8 +5,6 @@ exceptions are the keys that the plan lists as `expired`, `denied`, `extra` or `
 reported as rejected. Keys that the caller skips do not count as selected. No other key is written.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial

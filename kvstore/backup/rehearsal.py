@@ -1,8 +1,6 @@
 """Implements `kvstore --dry-run` in etcd's data directory: reports what would happen if etcd stopped now. It only reads
 from etcd."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

@@ -8,12 +8,11 @@ Login tokens and the remaining time of leases are not in the log: every lease st
 restart of etcd.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 
 from google.protobuf.message import DecodeError
+lazy import bcrypt
 
 from kvstore.etcd_db import wal
 from kvstore.etcd_db.membership import Membership, published_by
@@ -139,8 +138,6 @@ def _normalized(index: int, name: str, payload: bytes, lease_ttl_min_s: int) -> 
 def _hashed(password: bytes, salt_seed: str) -> str:
     """Hashes a password with a salt derived from `salt_seed`, the request's position in the log, so that all members
     store the same hash."""
-    import bcrypt
-
     digest = base64.b64encode(hashlib.sha256(salt_seed.encode()).digest(), b"./")
     # A salt is 16 bytes in 22 characters. The last character holds only two bits, so it is fixed.
     salt = BCRYPT_COST + digest[:21] + b"."

@@ -1,7 +1,5 @@
 """The access rules of a private instance: an address list, passwords, and exemptions from them. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import ipaddress

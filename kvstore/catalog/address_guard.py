@@ -4,8 +4,6 @@ Docker deletes a container's randomly named veth interface before it reuses the 
 See docs/development/decisions/0012-container-addresses.md.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import os

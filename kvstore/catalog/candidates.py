@@ -20,8 +20,6 @@ An instance without rules thus never opens a private route. Only the announcer o
 operator, deletes the record.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

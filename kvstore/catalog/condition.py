@@ -1,7 +1,5 @@
 """Ranks ready instances by how well they respond to their checks. Pure."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from kvstore.catalog.instance import Instance

@@ -6,8 +6,6 @@ The instance itself is withdrawn, as after a deliberate stop, so only this note 
 The note ends with the claim, or when an instance that lists the route becomes ready. Routers ignore it.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, NamedTuple
 

@@ -57,8 +57,6 @@ and the announcer deletes it when that container is removed, or when another con
 One more key per service holds its traffic split: see shares.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import json

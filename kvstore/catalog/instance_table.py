@@ -5,8 +5,6 @@ announcing the instance again does not undo the drain. The drain lasts until `kv
 is deregistered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 

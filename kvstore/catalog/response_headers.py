@@ -3,8 +3,6 @@
 Invariant: a valid header is one line of printable ASCII, and cannot change where a response ends or how it is decoded.
 """
 
-from __future__ import annotations
-
 import re
 
 MAX_HEADERS = 32

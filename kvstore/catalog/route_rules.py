@@ -9,8 +9,6 @@ The key has no lease, so the route stays private when its private instances and 
 claim's key, so whoever may claim the route may write it. candidates.py decides when the stored rules apply.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Describes the candidates of a route (candidates.py) for `kvctl status` and `kvctl services`. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kvstore.catalog.candidates import Candidates

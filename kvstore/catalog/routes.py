@@ -20,8 +20,6 @@ Any client may have written a key, so readers validate it with the same rules as
 letters, digits and `*._~-/`, and therefore cannot break out of a quoted string in a proxy's configuration.
 """
 
-from __future__ import annotations
-
 import copy
 import re
 from bisect import bisect_left

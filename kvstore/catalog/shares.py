@@ -8,8 +8,6 @@ instances are the two *sides* of the split. While only one side has a ready inst
 router derives the same weights from the key, so changing the split takes a single write.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

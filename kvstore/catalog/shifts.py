@@ -6,8 +6,6 @@ for the only other version. A rollback is never refused unless a tag could name 
 Removing the split asks for all versions, and warns about the excluded ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Creates keys and X.509 certificates in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

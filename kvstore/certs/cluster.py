@@ -1,7 +1,5 @@
 """Prepares the directories of a new cluster, and of members that join one. Operations raise CertsError and OSError."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping, Sequence
 from datetime import timedelta

@@ -3,8 +3,6 @@
 Operations validate all their input before they write. They raise CertsError and OSError.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import tempfile

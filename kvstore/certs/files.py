@@ -1,7 +1,5 @@
 """Reads PEM files, and writes them atomically so that a running member never loads a partial file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -6,8 +6,6 @@ certificates that were issued before this record existed. Invariant: the validit
 later than that of any revoked certificate of its holder.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Describes the certificates in an operator's, member or client directory."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 

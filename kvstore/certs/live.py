@@ -1,7 +1,5 @@
 """Compares the TLS state of the running members with each other and with the operator's directory."""
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

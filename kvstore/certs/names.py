@@ -1,7 +1,5 @@
 """Validates the member names, user names and hosts that go into certificates and paths. It performs no I/O."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Decides which certificates a revocation covers, and records it in the operator's directory."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from cryptography import x509

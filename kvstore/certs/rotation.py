@@ -10,8 +10,6 @@ the files are as follows:
 If the CA is an intermediate CA, ca.crt also holds its issuers. They do not indicate a rotation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Literal

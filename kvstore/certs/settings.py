@@ -3,8 +3,6 @@
 Invariant: after update_membership(), every member.env and every client.env names the same members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from urllib.parse import urlsplit

@@ -4,8 +4,6 @@ Only the command's own changes are undone, because `kvctl up` may be writing to 
 memory: a killed command leaves valid files, and repeating it completes its work.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Command failures: one line on stderr and an exit status, which matches etcdctl's if etcdctl defines one."""
 
-from __future__ import annotations
-
 ERROR = 1
 BAD_CONNECTION = 2
 INVALID_INPUT = 3

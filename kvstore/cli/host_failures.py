@@ -1,7 +1,5 @@
 """Turns the errors of kvstore.up and kvstore.hosts into the messages and exit statuses of kvctl."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

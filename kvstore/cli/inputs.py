@@ -1,7 +1,5 @@
 """Reads the input of a command, up to a size that cannot exhaust the host's memory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

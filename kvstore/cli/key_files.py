@@ -8,8 +8,6 @@ A file whose top level is a list is an export from Consul: objects with `key`, a
 optionally `flags`.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Parses lease IDs in each form in which kvctl prints them."""
 
-from __future__ import annotations
-
 from kvstore.cli.process import is_named_etcdctl
 from kvstore.cli.text import parse_int
 

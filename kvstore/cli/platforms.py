@@ -1,7 +1,5 @@
 """The commands of kvctl that do not run on every operating system."""
 
-from __future__ import annotations
-
 import sys
 
 from kvstore.cli.failures import BAD_FEATURE, CommandFailed

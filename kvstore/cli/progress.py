@@ -1,10 +1,19 @@
 """Shows the progress of long commands as a temporary line on stderr, if stderr is a terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator
+
+lazy from rich.console import Console
+lazy from rich.progress import (
+    BarColumn,
+    DownloadColumn,
+    MofNCompleteColumn,
+    Progress,
+    TextColumn,
+    TimeRemainingColumn,
+    TransferSpeedColumn,
+)
 
 Advance = Callable[[str, int, int], None]
 """Called with the name of the step, the amount done, and the total amount or 0 if it is unknown."""
@@ -17,16 +26,6 @@ def progress(*, of_bytes: bool = True) -> Iterator[Advance]:
     if not sys.stderr.isatty():
         yield lambda step, done, total: None
         return
-    from rich.console import Console
-    from rich.progress import (
-        BarColumn,
-        DownloadColumn,
-        MofNCompleteColumn,
-        Progress,
-        TextColumn,
-        TimeRemainingColumn,
-        TransferSpeedColumn,
-    )
 
     columns = (DownloadColumn(), TransferSpeedColumn()) if of_bytes else (MofNCompleteColumn(),)
     with Progress(

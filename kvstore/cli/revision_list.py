@@ -1,7 +1,5 @@
 """Parses and formats lists of revisions such as 7,9-12, which `kvctl undo` accepts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import click

@@ -1,8 +1,6 @@
 """Handles the signals that stop kvctl. stopping() turns them into an asyncio event, for commands that run until they
 are stopped. interruptible() turns them into an exception, for commands that must clean up."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

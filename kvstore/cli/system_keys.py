@@ -1,7 +1,5 @@
 """Decides which keys hold a cluster's own state, so that the commands that copy or rewind keys in bulk skip them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.cli import review

@@ -1,7 +1,5 @@
 """Parses and formats points in time for all commands. Times are Unix milliseconds, and never pass through a float."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from datetime import UTC, datetime, time, timedelta

@@ -1,10 +1,9 @@
 """Finds the identity that kvstore-up.service provides for a systemd unit or an announcer without a configuration."""
 
-from __future__ import annotations
-
 import os
 import stat
 import time
+lazy import asyncio
 
 import click
 
@@ -12,6 +11,7 @@ from kvstore.cli.failures import CommandFailed
 from kvstore.client.rpc.sources import Fallback, Source, context_source, followed
 from kvstore.shared.path_checks import exists
 from kvstore.shared.system import units
+lazy from kvstore.client import Client, Unreachable
 
 WAIT_S = 20.0
 """The seconds until the unit exits, which is before its watchdog fires, and too seldom for systemd's start limit."""
@@ -85,9 +85,6 @@ class _Search:
 
 def _responds(endpoints: tuple[str, ...]) -> bool:
     """Returns whether a server accepts a connection without TLS, which the member of `kvctl up` never does."""
-    import asyncio
-
-    from kvstore.client import Client, Unreachable
 
     async def connect() -> None:
         async with Client(endpoints) as client:

@@ -1,10 +1,9 @@
 """Converts arguments to protobuf messages. An argument of the wrong type, including None, raises TypeError. This module
 does no I/O."""
 
-from __future__ import annotations
-
 import functools
 import inspect
+from annotationlib import Format
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Concatenate
 
@@ -118,7 +117,7 @@ def _show_arguments(
     wrapper: Callable[..., object], build: Callable[..., object], function: Callable[..., object]
 ) -> None:
     """Sets the signature of `wrapper`, so that help() and notebooks show the parameters of `build`."""
-    signature = inspect.signature(function)
+    signature = inspect.signature(function, annotation_format=Format.STRING)
     owner = [parameter for parameter in signature.parameters.values() if parameter.name == "self"]
-    parameters = inspect.signature(build).parameters.values()
+    parameters = inspect.signature(build, annotation_format=Format.STRING).parameters.values()
     wrapper.__signature__ = signature.replace(parameters=[*owner, *parameters])  # type: ignore[attr-defined]

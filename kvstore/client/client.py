@@ -1,8 +1,6 @@
 """The Client class, which combines etcd's operations (etcd_api.py), value helpers (values.py) and recipes
 (recipes/)."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kvstore.client.recipes.methods import RecipeMethods

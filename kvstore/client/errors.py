@@ -9,23 +9,17 @@ string. It treats the outcome of an unrecognized failure as unknown: at worst, t
 whereas a retry could apply a write twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, TypedDict, Unpack
+from typing import TypedDict, Unpack
 
 from kvstore.client.transport.replies import Delivery, Ending
 from kvstore.rpc import Status
-
-if TYPE_CHECKING:
-    from kvstore.client.results import Header
+lazy from kvstore.client.results import Header
 
 PREFIX = "etcdserver: "
 
 
 def _no_header() -> Header:
-    from kvstore.client.results import Header  # slower to import than this entire module
-
     return Header()
 
 

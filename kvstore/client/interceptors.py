@@ -1,7 +1,5 @@
 """Interceptors: functions that an application runs around each RPC, for example for metrics and tracing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ lock is then left to expire, so that the next holder can take over. A plain leas
 it has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

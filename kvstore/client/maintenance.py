@@ -1,7 +1,5 @@
 """The client's methods for alarms, disk space and snapshots."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The client's methods for quotas on prefixes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 
 from kvstore.client.arguments import to_bytes

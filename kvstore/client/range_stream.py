@@ -1,7 +1,5 @@
 """Reads a range of any size, which the server streams in chunks (RangeStream, added in etcd 3.7)."""
 
-from __future__ import annotations
-
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientError, repeatable
 from kvstore.client.rpc.caller import Caller, summary

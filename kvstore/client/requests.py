@@ -1,7 +1,5 @@
 """Builds range, put and delete requests from arguments. An option that is None takes its default. Pure."""
 
-from __future__ import annotations
-
 from typing import Literal, Protocol
 
 from kvstore.client.arguments import to_bytes

@@ -1,7 +1,5 @@
 """Downloads a snapshot of one member's database. The server streams etcd's file format, followed by its SHA-256."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import AsyncIterator, Callable

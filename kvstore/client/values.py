@@ -1,7 +1,5 @@
 """Convenience methods for values: reading one value, a prefix as a dict, JSON, pagination and compare-and-swap."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Callable
 from typing import Any, overload

@@ -10,8 +10,6 @@ These invariants hold across reconnections:
   misses nothing while its stream is being replaced.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field

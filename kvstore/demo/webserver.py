@@ -5,8 +5,6 @@
 It uses only asyncio, so that it starts fast.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

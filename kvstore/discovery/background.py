@@ -1,7 +1,5 @@
 """The common part of announce and Instances: a task that runs in the background for the duration of a block."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Coroutine, Sequence

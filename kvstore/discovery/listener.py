@@ -2,8 +2,6 @@
 this module finds no sockets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -4,8 +4,6 @@ Each worker binds a socket in Linux's abstract namespace, which needs no file an
 other systems, a worker sees no siblings.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import secrets

@@ -1,7 +1,5 @@
 """Delays a server's SIGTERM handler, so that callers stop sending requests before the server closes its port."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

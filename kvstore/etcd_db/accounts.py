@@ -1,7 +1,5 @@
 """The users and roles in etcd's database, in a form that can be compared."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

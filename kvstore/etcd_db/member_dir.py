@@ -8,8 +8,6 @@ A running etcd holds an flock on the database, except while it replaces the file
 snapshot from the leader. etcd holds fcntl locks on the newest segments of its log without interruption.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

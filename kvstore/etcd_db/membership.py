@@ -4,8 +4,6 @@ etcd commits a membership change first and validates it when it applies the entr
 changes that it rejected, and code that replays the log has to reject the same changes.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -14,8 +14,6 @@ transaction number is current. If all bits of the freelist's page id are set, th
 pages that no bucket uses are free.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass

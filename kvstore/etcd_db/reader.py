@@ -4,8 +4,6 @@ A corrupt file raises BadDatabase. Every page id, position and length is checked
 ascending order, which also detects cycles of pages. begin_verify() and end_verify() find pages that are used twice.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import stat

@@ -15,8 +15,6 @@ meta             consistent_index, term -> u64; confState -> JSON; scheduledComp
 revision := main u64 | "_" | sub u64 | "t" for a tombstone                                     (big-endian)
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Verifies a snapshot, and computes the values that `etcdutl snapshot status` prints."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable, Iterable

@@ -11,8 +11,6 @@ The last file may end with an incomplete record, if etcd was killed while writin
 That write was never acknowledged.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import re

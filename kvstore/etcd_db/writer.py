@@ -11,8 +11,6 @@ that the file can be sent while it is written.
 Pages are filled completely. bbolt leaves room for new keys, but a snapshot is only read.
 """
 
-from __future__ import annotations
-
 import os
 from array import array
 from collections.abc import Callable, Iterable, Sequence

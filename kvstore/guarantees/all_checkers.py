@@ -1,7 +1,5 @@
 """Runs all checkers on one history."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace

@@ -5,8 +5,6 @@ A history may come from a simulation or from a real cluster, and this module dep
 _s are times in seconds, which only the lease checks need.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 

@@ -11,8 +11,6 @@ reported     LeaseTimeToLive and LeaseLeases report leases as they are
 ttl          responses to grants and renewals report the TTL of the lease
 """
 
-from __future__ import annotations
-
 import bisect
 
 from kvstore.guarantees.history import History, LeaseEnd, LeaseStart, Operation, Violation

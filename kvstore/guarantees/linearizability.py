@@ -14,8 +14,6 @@ Serializable reads may be stale, so the first property does not apply to them.
 Times and moments in this module are sequence numbers of events (history.py), not seconds.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Iterable
 from typing import Any

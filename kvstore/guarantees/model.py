@@ -1,8 +1,6 @@
 """The sequential model of the store, which defines what each request changes and returns. It is written from etcd's API
 documentation, as simply as possible, and shares no code with kvstore/member/state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 

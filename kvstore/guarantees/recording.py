@@ -8,8 +8,6 @@ reveals (mentions) the revision.
 Moments and *orders* are sequence numbers of events, as in history.py.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from multiprocessing.sharedctypes import Synchronized

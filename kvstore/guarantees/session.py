@@ -1,7 +1,5 @@
 """Runs the workload, and afterward checks that all members report the same history."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence

@@ -1,7 +1,5 @@
 """Reduces a history to the smallest part that shows a violation, formatted for a report."""
 
-from __future__ import annotations
-
 import bisect
 import re
 from collections import Counter

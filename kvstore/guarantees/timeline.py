@@ -1,7 +1,5 @@
 """The key space at every revision, built from the log of a history. Checkers compare responses with it."""
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """The workloads. Each runs on its own real client until it is canceled."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

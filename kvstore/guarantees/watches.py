@@ -16,8 +16,6 @@ created     the first response, and no other, confirms the creation
 end         no response follows the cancellation
 """
 
-from __future__ import annotations
-
 from kvstore.guarantees.history import History, KeyValue, Received, Violation, WatchRecord, shorten
 from kvstore.guarantees.model import from_proto, interval
 from kvstore.guarantees.timeline import Timeline

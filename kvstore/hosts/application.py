@@ -4,8 +4,6 @@ A host's ID is the hash of a permanent key that signs the request, so nobody els
 its certificates are separate, and can be replaced.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping, Sequence

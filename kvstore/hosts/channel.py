@@ -5,8 +5,6 @@ response is one byte with the gRPC status, and then the encoded message or the e
 length in four bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Issues the certificates, secrets and settings that a host's role entitles it to."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from kvstore.certs.authority import Identity

@@ -4,8 +4,6 @@ Every step can be repeated. The record is written first, so that a removal finds
 has left. The revocations are read last, so that a concurrent removal always wins.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Functions raise HostsError, CertsError and ClientError.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

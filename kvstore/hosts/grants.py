@@ -1,7 +1,5 @@
 """The permissions of the role presets that hosts use. `kvctl user add --preset` creates the same roles."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kvstore.catalog.instance import ROOT

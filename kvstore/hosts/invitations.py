@@ -1,7 +1,5 @@
 """Creates and revokes join tokens. Functions raise HostsError, CertsError and ClientError."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from datetime import timedelta

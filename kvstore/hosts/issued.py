@@ -3,8 +3,6 @@
 The store records them, so that any member host can revoke them and a rotation knows whom it would strand.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Converts keys and certificates to and from the PEM text in records, tokens and responses."""
 
-from __future__ import annotations
-
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.serialization import Encoding

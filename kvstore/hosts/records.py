@@ -13,14 +13,13 @@
 Fields are only ever added, and readers ignore those that they do not know.
 """
 
-from __future__ import annotations
-
 import binascii
 import contextlib
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Self
+lazy import hashlib
 
 ROOT = "/kvstore/hosts/"
 CLUSTER_KEY, SETTINGS_KEY = f"{ROOT}cluster", f"{ROOT}settings"
@@ -233,8 +232,6 @@ def decode_settings(data: bytes) -> dict[str, str]:
 
 def fingerprint(pem: str) -> str:
     """Returns the SHA-256 hash of one PEM certificate in hexadecimal. Raises ValueError."""
-    import hashlib  # imported late, because an idle member does not need it
-
     body = "".join(line for line in pem.splitlines() if not line.startswith("-----"))
     return hashlib.sha256(binascii.a2b_base64(body)).hexdigest()
 

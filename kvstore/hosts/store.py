@@ -1,7 +1,5 @@
 """Reads and writes the host records with an administrator's client. Functions raise ClientError."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 

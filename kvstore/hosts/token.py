@@ -1,7 +1,5 @@
 """The text form of a join token: one line that needs no quoting in a shell or in YAML. Pure."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import zlib

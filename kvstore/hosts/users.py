@@ -1,7 +1,5 @@
 """Creates and deletes the users and roles of hosts, and revokes certificates. Every step can be repeated."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Iterable, Mapping

@@ -4,8 +4,6 @@ A value is the base64 form of a 12-byte nonce and an AES-256-GCM ciphertext. Its
 data, so one value cannot stand in for another. Functions raise HostsError.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 from collections.abc import Mapping

@@ -1,8 +1,6 @@
 """Starts the helper processes of a member, and classifies their failures. docs/development/architecture.md lists
 them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

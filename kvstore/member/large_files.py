@@ -4,8 +4,6 @@ The space is freed in steps. On ext4, freeing 1.5 GB in one operation delays the
 write-ahead log, by up to 290 ms. Freeing it in steps reduces the delay to 26 ms.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

@@ -1,7 +1,5 @@
 """Measures and releases a process's memory. It imports almost nothing, because the storage process must stay small."""
 
-from __future__ import annotations
-
 import os
 
 

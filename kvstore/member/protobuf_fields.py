@@ -1,7 +1,5 @@
 """Finds the fields of an encoded protobuf message without decoding it. Pure."""
 
-from __future__ import annotations
-
 _FIXED64, LENGTH_DELIMITED, _FIXED32 = 1, 2, 5  # protobuf's wire types
 
 

@@ -3,8 +3,6 @@
 Each batch of items is added to a sorted list, called a run, and the runs are merged lazily.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left
 from collections.abc import Iterator

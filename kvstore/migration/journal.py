@@ -1,7 +1,5 @@
 """Records the progress of a live migration in a file, so that it can resume after an interruption."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -23,8 +23,6 @@ No other client may write to the target during the migration.
 Leases keep their id and their granted TTL (live_leases.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -4,8 +4,6 @@ Only a snapshot contains password hashes, and etcd cannot create a user from a h
 get a random password, and the comparison downloads a snapshot of each cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import tempfile

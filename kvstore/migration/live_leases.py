@@ -5,8 +5,6 @@ the lease expired on the target, the keys would be deleted at a different time, 
 not have.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable

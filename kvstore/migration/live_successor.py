@@ -6,8 +6,6 @@ every address in the member's `successor` file, which names the cluster that rep
 relays the connection (member/server/successor.py), so the lookup takes the route that clients will take.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

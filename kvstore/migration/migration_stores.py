@@ -1,7 +1,5 @@
 """The requests of a live migration to its source and its target: pages of keys, writes and leases."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

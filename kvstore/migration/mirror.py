@@ -4,8 +4,6 @@ Each revision of the source becomes one transaction at the destination, unless i
 and deletes are idempotent, so a transaction whose outcome is unknown is sent again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from itertools import groupby

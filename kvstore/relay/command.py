@@ -1,13 +1,12 @@
 """`kvstore grpc-proxy start`, with the flags of `etcd grpc-proxy start`."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import click
+lazy import uvloop
 
 from kvstore import log
 from kvstore.client import Client, Tls
@@ -18,6 +17,9 @@ from kvstore.shared.durations import parse_duration
 from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.tls.settings import TlsSettings
 from kvstore.transport.wire.limits import Limits
+lazy from kvstore.relay.relay import RelaySettings, run
+lazy from kvstore.transport.tls.acceptor import TlsAcceptor
+lazy from kvstore.transport.tls.reloader import open_side
 
 FLAGS: dict[str, tuple[Any, str]] = {  # name: (default, help)
     "endpoints": ("127.0.0.1:2379", "Comma-separated endpoints of the cluster's members."),
@@ -140,12 +142,6 @@ def _url(text: str, scheme: str) -> Url:
 
 
 def _serve(options: dict[str, Any], endpoints: list[str]) -> None:
-    import uvloop
-
-    from kvstore.relay.relay import RelaySettings, run
-    from kvstore.transport.tls.acceptor import TlsAcceptor
-    from kvstore.transport.tls.reloader import open_side
-
     tls = None
     if any(options[name] for name in ("cert", "key", "cacert", "insecure_skip_tls_verify")):
         tls = Tls(options["cacert"], options["cert"], options["key"], options["insecure_skip_tls_verify"])

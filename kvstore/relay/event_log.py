@@ -1,7 +1,5 @@
 """The recent events of a watched range, for watches that start slightly in the past or read slowly. Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final

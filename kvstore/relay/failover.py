@@ -4,8 +4,6 @@ A member is probed only while a response is late, so an idle proxy costs the clu
 member stays open, because a write or a snapshot in progress succeeds if the member was only slow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ A read that gets no response is retried on another member. Any other RPC is retr
 did not process it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial

@@ -5,8 +5,6 @@ immediately (kvstore/member/api/services/hints.py), so none are stored. Clients 
 connected to a member.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final, cast
 

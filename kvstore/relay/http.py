@@ -1,7 +1,5 @@
 """The gRPC proxy's HTTP/1.1 endpoints: health, metrics and the JSON gateway."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
@@ -12,9 +10,10 @@ from kvstore.member.http.pages import TEXT, Page, Query, json_page
 from kvstore.member.http.server import LazyHttp
 from kvstore.shared.scheduler import Scheduler
 from kvstore.version import ETCD_VERSION
+lazy from kvstore.member.http.app import App
+lazy from kvstore.member.http.gateway import Gateway
 
 if TYPE_CHECKING:
-    from kvstore.member.http.app import App
     from kvstore.relay.relay import Relay
 
 
@@ -73,9 +72,6 @@ class RelayHttp(LazyHttp):
         self._relay = relay
 
     def make_app(self) -> App:
-        from kvstore.member.http.app import App
-        from kvstore.member.http.gateway import Gateway
-
         pages = {
             "/health": self._health,
             "/proxy/health": self._health,

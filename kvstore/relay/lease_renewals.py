@@ -7,8 +7,6 @@ At most one request per lease is in flight. Renewals that arrive meanwhile share
 the one in flight: a client counts the TTL from when it sent its renewal, and the leader may have restarted it earlier.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any, Final

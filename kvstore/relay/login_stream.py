@@ -4,8 +4,6 @@ A member keeps the user of an open stream after its token has expired, but rejec
 opens one spare stream for each token while the token is valid, and later multiplexes new watches on that stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -5,8 +5,6 @@ With --resolver-prefix, the list contains all proxies that use the same prefix. 
 in the format of etcd's Go package naming/endpoints.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

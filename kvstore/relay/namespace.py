@@ -1,7 +1,5 @@
 """Implements --namespace: the gRPC proxy's clients see only the keys under a prefix, without that prefix. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

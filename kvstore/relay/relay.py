@@ -1,7 +1,5 @@
 """Assembles the gRPC proxy's services, and serves them until the process is stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A simple token expires separately on each member, when that member has not seen it for --auth-token-ttl.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The gRPC proxy's connections to the cluster, with one client (kvstore.client) per authentication token."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """Exponential backoff for requests to the store, with rate-limited logging of failures."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,8 +1,6 @@
 """Checks that a client can still read a key, with few requests. The store ends a watch when it rejects the client or
 loses its quorum, so only a hung store takes a read to detect."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Reads IP addresses and networks, so that every spelling of one means the same. Pure."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 

@@ -1,7 +1,5 @@
 """Encodes the author of a write (user, address and RPC) as it is stored in the replicated log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final

@@ -1,7 +1,5 @@
 """Parses and formats durations in Go's notation, which etcd uses, extended with days. Pure."""
 
-from __future__ import annotations
-
 import re
 
 _UNITS_NS = {

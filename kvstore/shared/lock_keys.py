@@ -1,8 +1,6 @@
 """The keys of locks and elections, as etcd's clients write them: PREFIX/LEASE, where LEASE is the ID of the holder's
 lease in hexadecimal, and the key is attached to a lease. Any other key under PREFIX/ is unrelated to the lock."""
 
-from __future__ import annotations
-
 import re
 
 _LEASE = re.compile(rb"-?[0-9a-f]+")

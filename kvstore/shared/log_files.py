@@ -1,14 +1,14 @@
 """Rotation of log files, as in etcd with --enable-log-rotation. A full kvstore.log is renamed to
 kvstore-2026-01-31T12-00-00.000.log, and a new kvstore.log is started."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os
 import re
 import time
 from dataclasses import asdict, dataclass
+lazy import gzip
+lazy import shutil
 
 
 @dataclass(frozen=True)
@@ -87,9 +87,6 @@ class RotatingFile(logging.FileHandler):
 
 
 def _compress(path: str) -> None:
-    import gzip
-    import shutil
-
     with open(path, "rb") as source, gzip.open(path + ".gz", "wb") as target:
         shutil.copyfileobj(source, target)
     os.unlink(path)

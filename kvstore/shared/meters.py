@@ -4,8 +4,6 @@ them.
 Each meter is written by one thread. Other threads may read it, and may see a slightly stale value.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Raises the open file limit, because each client needs a file descriptor and the default soft limit is often 1,024."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 

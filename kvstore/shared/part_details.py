@@ -4,8 +4,6 @@ A part sends its details as JSON, and the supervisor passes them on unread. The 
 than the part, so it ignores unknown fields, and a missing field has its default.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields

@@ -4,8 +4,6 @@ The methods of Path return False for any error, so a directory that the user may
 command would advise creating its contents again.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from pathlib import Path

@@ -5,8 +5,6 @@ be registered only once, so with the default pool a process could not import kvs
 module needs protobuf 5.27 or later.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf import descriptor_pool, message, reflection

@@ -6,8 +6,6 @@ in entries would prove nothing, because a few large entries can take minutes on 
 from its followers' acknowledgments (Driver.caught_up), and a client from a linearizable read (kvstore/hosts/quorum.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 

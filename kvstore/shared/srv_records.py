@@ -4,8 +4,6 @@ _etcd-client-ssl._tcp.DOMAIN lists https endpoints, and _etcd-client._tcp.DOMAIN
 given, the records are _etcd-client-ssl-NAME._tcp.DOMAIN and so on. Members look for "server" instead of "client".
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 

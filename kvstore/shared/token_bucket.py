@@ -1,7 +1,5 @@
 """A token bucket, which allows short bursts and limits the average rate. Pure: callers pass in monotonic seconds."""
 
-from __future__ import annotations
-
 
 class TokenBucket:
     """A rate limiter whose bucket starts full."""

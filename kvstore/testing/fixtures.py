@@ -1,7 +1,5 @@
 """Fixtures for pytest. The member lives as long as the test session, and is emptied before each test."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Runs one member in a separate process, for tests."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os

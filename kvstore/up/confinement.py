@@ -5,11 +5,11 @@ can stay readable by root alone. It reads in-memory copies, which the supervisor
 log to a pipe. Only its state directory changes its owner.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys
+lazy import subprocess
+lazy from pathlib import Path
 
 from kvstore.shared.system.memory_files import memory_file
 from kvstore.up.parts import ENDPOINTS_VARIABLE
@@ -69,9 +69,6 @@ def _replace_paths(proxy: Program, state_directory: str) -> None:
 
 def _obstacle() -> str:
     """Returns why the proxy cannot run as USER_ID and what to do, or ""."""
-    import subprocess  # imported late, to keep the supervisor small
-    from pathlib import Path
-
     effective = int(Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0], 16)
     if missing := [name for name, bit in _CAPABILITIES.items() if not effective >> bit & 1]:
         return f"kvctl up lacks {', '.join(missing)}: install the current kvstore-up.service, or add the capabilities"

@@ -7,8 +7,6 @@ A proxy with --stop-delay waits only if the host stops after SIGTERM, and all ot
 wait when its ports stay open: if it is restarted with new settings, or after SIGHUP, which systemd sends for a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, auto
 

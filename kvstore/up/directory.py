@@ -1,9 +1,8 @@
 """The directory of `kvctl up`, whose contents decide which parts run and how they connect. layout.py lists them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
+lazy import fcntl
 
 from kvstore.certs.names import CertsError
 from kvstore.shared.context_file import UP_FILE
@@ -27,8 +26,6 @@ class HostDirectory:
 
     def lock(self) -> int:
         """Creates the directory, and returns a file descriptor that locks it. Raises CertsError and OSError."""
-        import fcntl  # `kvctl host` imports this module on Windows too.
-
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(self.lock_file, os.O_RDWR | os.O_CREAT, 0o600)
         try:

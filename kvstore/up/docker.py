@@ -1,7 +1,5 @@
 """Finds the host's Docker or Podman engine, and the containers that only this host can reach."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import os
@@ -9,6 +7,9 @@ import os
 from kvstore.hosts.records import HostsError
 from kvstore.services.readiness.docker import ENGINE_SCHEMES
 from kvstore.up import podman
+lazy from kvstore.services.readiness.docker.address import Site
+lazy from kvstore.services.readiness.docker.containers import Containers
+lazy from kvstore.services.readiness.docker.engine import Engine
 
 SOCKET = "/var/run/docker.sock"
 NONE = "none"
@@ -44,10 +45,6 @@ def find_engine(flag_value: str) -> str:
 async def local_containers(url: str, address: str) -> list[str]:
     """Returns the names of the containers that would stop getting traffic if the store moved from loopback to
     `address`, because other hosts cannot reach them. Raises HostsError if the engine does not respond."""
-    from kvstore.services.readiness.docker.address import Site
-    from kvstore.services.readiness.docker.containers import Containers
-    from kvstore.services.readiness.docker.engine import Engine
-
     containers = Containers(Site())
     engine = Engine(url, containers, lambda: None)
     engine_task = asyncio.create_task(engine.run())

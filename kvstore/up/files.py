@@ -3,8 +3,6 @@
 Invariant: after a crash, every certificate matches its key. Operations raise CertsError and OSError.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json
@@ -15,6 +13,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, fields
 from pathlib import Path
 from typing import Any
+
+lazy import yaml
 
 from kvstore.certs.names import CertsError
 from kvstore.client import contexts
@@ -138,8 +138,6 @@ class HostFiles:
         except ValueError as error:
             raise CertsError(f"{error}; correct or delete the file") from None
         if file.contexts.get("up") != (context := {"endpoints": endpoints, "certs-dir": certs}):
-            import yaml
-
             content = {"current-context": file.current or "up", "contexts": file.contexts | {"up": context}}
             self.write(layout.CONTEXT, yaml.safe_dump(content, sort_keys=False))
 

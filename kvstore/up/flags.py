@@ -3,8 +3,6 @@
 The functions raise InvalidFlag.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import ssl
@@ -16,6 +14,7 @@ from kvstore.certs.names import CertsError, parse_members
 from kvstore.hosts.records import HostsError
 from kvstore.services.certificates.secret import read_eab_key
 from kvstore.up.managed.settings import EAB_KEY, NONE
+lazy from kvstore.member.settings.values import archive_url
 
 RETENTION = "KVSTORE_ARCHIVE_RETENTION"
 _S3_VARIABLES = (
@@ -63,8 +62,6 @@ def read_certificates(path: str) -> str:
 
 def archive_location(url: str) -> dict[str, str]:
     """Returns the settings for an archive's URL, with the S3 settings from this process's environment."""
-    from kvstore.member.settings.values import archive_url
-
     try:
         archive_url(url)
     except ValueError as error:

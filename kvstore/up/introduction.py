@@ -1,7 +1,5 @@
 """Decides what `kvctl up` tells the operator when it starts: what the host serves, and what to do next."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator, Mapping

@@ -4,15 +4,10 @@ identify() is the only function that infers a host's kind. DESIGN.md shows how o
 imports this module, so it imports little.
 """
 
-from __future__ import annotations
-
 import os
+lazy from typing import Any
 
 from kvstore.up import layout
-
-TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
-if TYPE_CHECKING:
-    from typing import Any
 
 ANNOUNCER_USER, PROXY_USER, ROOT_USER = "announcer", "proxy", "root"
 """The roles in which a host connects. Each kind has its own identity for each of them."""

@@ -1,12 +1,11 @@
 """Follows the proxy's ports that were unusable at the start: those on a missing address, and the status port."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import time
 
 from kvstore.up.plan import Launch
+lazy from kvstore.up import ports
 
 PAUSE_FACTOR = 10
 """A pause is this many times as long as the failed attempt, because a name lookup can block the supervisor."""
@@ -37,8 +36,6 @@ class LatePorts:
         return findings
 
     def _open_status_port(self) -> None:
-        from kvstore.up import ports  # imported late, to keep the supervisor small
-
         launch, began_at = self._launch, time.monotonic()
         try:
             opened = ports.open_ports({ports.STATUS: launch.awaited_status_port}, False)

@@ -4,8 +4,6 @@ Invariants: a host that was given a token or has belonged to a cluster never fou
 without the store. Operations raise CertsError, HostsError and OSError.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -27,6 +25,7 @@ from kvstore.up.output import Log
 from kvstore.up.plan import Launch
 from kvstore.up.unmanaged import start as unmanaged
 from kvstore.up.unmanaged.certificates import Certificates
+lazy from kvstore.up.managed.founding import found
 
 TOKEN_VARIABLE = "KVCTL_JOIN"
 SINGLE_ATTEMPT_S = 8.0
@@ -114,8 +113,6 @@ def _create_cluster(directory: HostDirectory, host: Unmanaged, request: Request,
     files = directory.files
     is_half_founded = not host.has_certs and files.has_member_data and exists(directory.setup_marker)
     if request.address and not host.has_certs and (is_half_founded or not files.has_member_data):
-        from kvstore.up.managed.founding import found  # imported late, to keep other starts fast
-
         flags = with_keys({"settings": launch.given.settings, "archive": launch.given.archive})
         asyncio.run(found(files, request.name, request.address, request.ports, flags))
         launch.is_new = True

@@ -3,8 +3,6 @@
 Invariant: a log that is slow, full or closed never blocks the supervisor, and so never blocks a part.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import time

@@ -1,10 +1,9 @@
 """What `kvctl up` passes to the supervisor, the description of each part's process, and the code that starts it."""
 
-from __future__ import annotations
-
 import marshal
 import os
 import signal
+lazy import ctypes
 
 from kvstore.up.kinds import Given
 
@@ -96,8 +95,6 @@ class Program:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def _execute(self, output: int, parent: int) -> None:
-        import ctypes  # only in the child, to keep the supervisor small
-
         def prctl(option: int, value: int) -> None:
             ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))
 

@@ -3,8 +3,6 @@
 Invariant: a part whose settings are unchanged is not restarted, and a port that is still needed is never closed.
 """
 
-from __future__ import annotations
-
 import os
 
 from kvstore.shared.system import listening, local_instances
@@ -12,6 +10,7 @@ from kvstore.up import confinement, podman
 from kvstore.up.decisions import ANNOUNCER, PROXY
 from kvstore.up.parts import INPUTS, Parts
 from kvstore.up.plan import Launch, Program
+lazy from kvstore.up import ports
 
 
 class Planner:
@@ -66,8 +65,6 @@ class Planner:
     def _give_sockets(self, proxy: Program, needs_https: bool) -> None:
         sockets = self._launch.sockets
         if needs_https != bool(sockets.get("listen_https")):
-            from kvstore.up import ports  # imported late, to keep the supervisor small
-
             if needs_https:
                 opened = ports.open_ports({"listen_https": [ports.HTTPS]}, False)
                 sockets["listen_https"] = [sock.detach() for sock in opened["listen_https"]]

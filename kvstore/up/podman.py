@@ -3,8 +3,6 @@
 The supervisor imports this module, so it imports little.
 """
 
-from __future__ import annotations
-
 import os
 
 ROOTFUL_SOCKET = "/run/podman/podman.sock"

@@ -4,8 +4,6 @@ Unlike a socket unit, the store needs no second copy of the addresses, so the fl
 listens.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Prepares a host's directory and ports for the supervisor. Operations raise CertsError, HostsError and OSError."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -18,17 +18,12 @@ A part's state is "starting", "ready", "failing", "stalled", "restarting" or "st
 cannot show the state of a supervisor that has died or hangs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
 import socket
 from collections.abc import Iterator
-
-TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
-if TYPE_CHECKING:
-    from typing import Any
+lazy from typing import Any
 
 SOCKET_NAME = "status.sock"
 TIMEOUT_S = 4.0

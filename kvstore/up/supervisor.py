@@ -3,8 +3,6 @@
 Invariant: no part outlives this process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ Each identity is mirrored in /run/kvstore-up/USER, which only the group kvstore-
 context, so the units follow new endpoints and certificates without a restart.
 """
 
-from __future__ import annotations
-
 import functools
 import grp
 import logging

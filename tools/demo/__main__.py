@@ -1,7 +1,5 @@
 """The command line of the demo: python -m tools.demo. Exits with status 0 if all checks passed."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -3,8 +3,6 @@
 The times come from the log lines of the programs and from the client's clock. All run on the same machine.
 """
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Load generators: HTTP requests through a proxy, and writes to the store. Both count what succeeded and failed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

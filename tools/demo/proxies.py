@@ -4,8 +4,6 @@ To add a proxy, add a function to start_all(). It starts the proxy and its `kvct
 is not installed.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 All times come from the clients' clocks and from the log lines of the programs. All run on the same machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

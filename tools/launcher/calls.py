@@ -1,7 +1,5 @@
 """Sends gRPC requests to one server with grpcio, independently of kvstore's own client."""
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Issues TLS certificates from a temporary certificate authority."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import ssl

@@ -1,7 +1,5 @@
 """Runs members of kvstore or etcd, alone or as a cluster. Both servers get the same flags."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -4,8 +4,6 @@ Everything is created inside the namespaces of isolate(). The kernel therefore r
 processes, when the program exits for any reason.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Runs Pebble, a test CA for ACME, with a DNS server that resolves every name to 127.0.0.1."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

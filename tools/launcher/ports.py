@@ -1,7 +1,5 @@
 """Allocates free ports on loopback."""
 
-from __future__ import annotations
-
 import errno
 import random
 import socket

@@ -4,8 +4,6 @@ Process is the synchronous interface, and Program the asyncio interface to a Pro
 its writer, survives restarts, and does not wake a benchmark while it measures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Locates the programs that tests and benchmarks run, and reports what is missing."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Runs announcers, web servers and routers for one service on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Waits for a condition that another task, thread or process makes true."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

@@ -5,8 +5,6 @@ link depends on another host. The repository's Markdown is written for GitHub, a
 render it differently.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 With kvstore, an announcement is one message on an open stream. With etcd, it is a lease grant and a put.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -16,8 +16,6 @@ In the second measurement, a run is the mean of eight containers, which cover th
 evenly. Traefik's changes are 2 s apart, so its throttling adds no delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

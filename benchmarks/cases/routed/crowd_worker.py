@@ -3,8 +3,6 @@
 After a line on stdin, it announces all instances, prints a line, and renews the instances until stdin is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -4,8 +4,6 @@ Each load uses a new browser, and counts from the start of the connection to the
 trip of 50 ms, also to the TCP handshake. The relay does not model congestion control.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -6,8 +6,6 @@ figure. The figure is the peak resident size, which excludes socket buffers. The
 proxy cuts off a visitor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """Helper processes that a benchmark controls with lines of text."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -5,8 +5,6 @@ All clients do the same work: each lock revokes its lease, and every key and val
 aetcd converts each key on access.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

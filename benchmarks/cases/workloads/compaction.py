@@ -1,8 +1,6 @@
 """Measures the longest wait of a small put while three members compact many versions: of small values, of large values,
 and of keys that were just deleted."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Measures the database file of one member after a compaction and a defragmentation, while a client keeps writing."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 

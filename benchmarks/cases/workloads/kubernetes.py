@@ -5,8 +5,6 @@ The member has kubeadm's flags, including mutual TLS. The time to open the conne
 kubeadm's flags lack --listen-client-http-urls, so etcd serves the requests on its slower, shared TLS port.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import AsyncIterator

@@ -6,8 +6,6 @@ that compares the mod revision of its one key. When a Txn was sent, 3 requests w
 90th percentile and 55 at most.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from enum import Enum, auto
 from random import Random

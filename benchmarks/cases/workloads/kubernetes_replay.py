@@ -1,7 +1,5 @@
 """Sends the generated requests of a Kubernetes control plane to a server, and verifies all responses and events."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections import defaultdict

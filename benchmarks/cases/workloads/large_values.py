@@ -3,8 +3,6 @@
 Bytes written are counted at the block device.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import defaultdict

@@ -1,8 +1,6 @@
 """Measures the time from a backup of small keys to a member that serves them: the restore, the start and one read.
 Every tool runs with its default flags, and the backups are in the page cache."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

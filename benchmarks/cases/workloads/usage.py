@@ -1,7 +1,5 @@
 """Measures the disk usage of a member, and waits for the work that it does after its last response."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

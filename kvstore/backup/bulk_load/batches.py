@@ -12,8 +12,6 @@ As in encoding/records.py, a record's *position* is its encoded revision, and it
 after the position. A *long* key has more than SHORT_MAX bytes.
 """
 
-from __future__ import annotations
-
 import marshal
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Divides the steps of a bulk load into batches, and reports their progress."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

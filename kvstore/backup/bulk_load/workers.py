@@ -6,8 +6,6 @@ preparing them. A worker receives a batch, then permission to write, and respond
 exits when its connection is closed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import gc

@@ -4,8 +4,6 @@ A process holds a lock on a file in its directory. The kernel releases the lock 
 process can tell an abandoned directory from one that is in use. Process IDs could not do that across containers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Compares a member's state with a database of etcd. Both are read in the form of etcd's buckets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 
 from kvstore.etcd_db import accounts, schema

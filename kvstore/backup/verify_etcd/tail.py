@@ -6,8 +6,6 @@ decide alike. This module finds the other requests, so that kvstore never guesse
 tell whether all releases agree on a request, it reports that request too.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 

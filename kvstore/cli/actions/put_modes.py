@@ -1,7 +1,5 @@
 """kvctl put with --ttl, --keep-alive or --if-absent, which take more than a plain put request."""
 
-from __future__ import annotations
-
 import contextlib
 
 from kvstore import client as aio

@@ -1,7 +1,5 @@
 """The subcommands of kvctl certs that issue certificates. certs_live.py adds those that ask every member."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import shlex

@@ -1,7 +1,5 @@
 """Finds the CA of a `kvctl up` host for `kvctl certs` and `kvctl host`, and rotates a CA that is in the store."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

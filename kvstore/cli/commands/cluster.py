@@ -1,7 +1,5 @@
 """kvctl endpoint status, health, hashkv; alarm list, disarm; defrag; downgrade validate, enable, cancel."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from typing import Any

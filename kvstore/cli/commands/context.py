@@ -1,7 +1,5 @@
 """`kvctl context`: lists and edits the contexts of the client configuration file."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

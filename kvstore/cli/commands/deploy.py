@@ -1,7 +1,5 @@
 """The command line of kvctl deploy (kvstore/services/deployment/releases/)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

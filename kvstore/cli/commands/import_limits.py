@@ -1,7 +1,5 @@
 """Predicts whether a cluster will reject an import because of a quota or the size of a request."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """kvctl lease grant, revoke, timetolive, list, keep-alive."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore.cli.actions import lease as actions

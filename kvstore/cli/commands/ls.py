@@ -1,7 +1,5 @@
 """kvctl ls."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import click

@@ -1,7 +1,5 @@
 """kvctl make-mirror: copies keys and their changes to another cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import TYPE_CHECKING, Any
@@ -12,10 +10,13 @@ from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import DURATION, INT64, Command, Settings, flag, switch
 from kvstore.cli.process import as_bytes
 from kvstore.cli.system_keys import SystemKeys, include_flag
+lazy from kvstore.cli.run import wait_for_server, with_client
+lazy from kvstore.cli.signals import stopping, until_any
+lazy from kvstore.migration.migration_stores import MigrationFailed
+lazy from kvstore.migration.mirror import Mirror
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from kvstore.migration.mirror import Mirror
 
 COUNT_INTERVAL_S = 30.0
 
@@ -94,9 +95,6 @@ def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any)
         "--dest-user",
         **{name: flags[f"dest_{name}"] for name in DEST_NAMES},
     )
-    from kvstore.cli.run import wait_for_server, with_client
-    from kvstore.migration.migration_stores import MigrationFailed
-    from kvstore.migration.mirror import Mirror
 
     async def run(source: Client) -> None:
         async with destination.client() as target:
@@ -126,7 +124,6 @@ def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any)
 
 async def _run_until_stopped(mirror: Mirror, ttl_s: int) -> None:
     """Runs until SIGINT or SIGTERM. At the end, or on failure, prints to stderr where to resume."""
-    from kvstore.cli.signals import stopping, until_any
 
     async def print_counts() -> None:
         while True:

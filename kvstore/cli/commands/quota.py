@@ -1,7 +1,5 @@
 """kvctl quota set, get, list, remove."""
 
-from __future__ import annotations
-
 import re
 
 import click

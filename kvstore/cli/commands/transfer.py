@@ -1,7 +1,5 @@
 """kvctl export and kvctl import: copy the keys with a prefix to and from a JSON or YAML file."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """kvctl txn."""
 
-from __future__ import annotations
-
 import io
 import sys
 
@@ -12,6 +10,8 @@ from kvstore.cli.inputs import input_lines
 from kvstore.cli.options import Command, Settings, switch, takes
 from kvstore.cli.process import tell_terminal
 from kvstore.cli.run import ask, write
+lazy from kvstore.cli.commands.txn_parser import read_txn
+lazy from kvstore.client.compare import is_read_only
 lazy from kvstore.client.rpc import methods
 
 
@@ -38,8 +38,6 @@ def txn(settings: Settings, interactive: bool, exit_status: bool) -> None:
     true, and the operations to run if not.
     """
     printer = settings.printer()
-    from kvstore.cli.commands.txn_parser import read_txn
-    from kvstore.client.compare import is_read_only
 
     def prompt(block: str) -> None:
         if interactive:

@@ -1,7 +1,5 @@
 """The command line of kvctl up, which checks the flags and then becomes the supervisor (kvstore/up/)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -24,6 +22,7 @@ from kvstore.up.directory import DEFAULT_PATH, HostDirectory
 from kvstore.up.flags import archive_settings, checked_address, https_settings
 from kvstore.up.kinds import Host, Unmanaged, identify
 from kvstore.up.plan import Launch
+lazy from kvstore.cli.commands.route.builtin import builtin
 
 EXAMPLES = """\b
 Examples:
@@ -184,8 +183,6 @@ def _configure_proxy(
 ) -> dict[str, Any]:
     """Records the flags for `kvctl route builtin` in `launch`, and returns their values, or {} without a proxy. Raises
     click.UsageError and CommandFailed."""
-    from kvstore.cli.commands.route.builtin import builtin
-
     has_certificates = https.authority_settings(options) is not None or bool(https.key_pairs(options))
     launch.given.settings = https_settings(options)
     launch.given.acme_options = {name: options[name] for name in https.ACME_OPTIONS}

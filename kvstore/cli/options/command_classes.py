@@ -1,7 +1,5 @@
 """The click commands and groups that accept the common flags."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,6 +12,7 @@ from kvstore.cli.options.discovery import discover
 from kvstore.cli.options.settings import Settings
 from kvstore.cli.platforms import is_among, require_platform
 from kvstore.cli.text import parse_bool
+lazy from kvstore.cli.hints import for_unknown_command
 
 OFFLINE = (
     *("completion", "context", "help", "host recover", "options", "version"),
@@ -135,7 +134,6 @@ class CommandGroup(_CommonFlags, click.Group):
             matches = [name for name in self.list_commands(ctx) if name.startswith(args[0])]
             if len(matches) == 1:  # as in etcdctl, whose guide says `compact` for `compaction`
                 return super().resolve_command(ctx, [matches[0], *args[1:]])
-            from kvstore.cli.hints import for_unknown_command
 
             message = f'unknown command "{args[0]}" for "{ctx.command_path}"'
             hint = for_unknown_command(command_name(ctx), args, self.list_commands(ctx))

@@ -1,7 +1,5 @@
 """The flags that all commands have in common."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """The decorators that declare a command's flags and arguments."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the endpoints for --discovery-srv."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore.cli.failures import CommandFailed

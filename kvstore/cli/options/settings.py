@@ -22,6 +22,7 @@ from kvstore.client.endpoints import parse_endpoints, without_passwords
 from kvstore.client.rpc.sources import context_source, followed
 from kvstore.shared.context_file import FIELDS, location
 lazy from kvstore.cli import output
+lazy from kvstore.cli.unit_identity import until_identity
 lazy from kvstore.client.tls import from_directory
 
 MIN_KEEPALIVE_S = 10.0  # as in Go clients; servers close connections that ping much more often
@@ -116,8 +117,6 @@ class Settings:
         if not name:
             endpoints = self.endpoints
             if (unit_user or is_announcer) and not has_cluster and not self._is_configured():
-                from kvstore.cli.unit_identity import until_identity  # Short commands do not need it.
-
                 endpoints = until_identity(endpoints, unit_user or "announcer")
             return replace(self, context="", endpoints=endpoints)
         if source := self._variable("endpoints"):

@@ -1,7 +1,5 @@
 """The types of flag values, such as durations and percentages."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time
@@ -12,6 +10,7 @@ import click
 
 from kvstore.cli.text import parse_duration_s
 from kvstore.shared.durations import in_whole_units
+lazy from kvstore.cli.times import parse_time_ms
 
 
 class Parsed(click.ParamType[Any]):
@@ -51,8 +50,6 @@ def _duration_s(text: str) -> float:
 
 
 def _moment_ms(text: str) -> int:
-    from kvstore.cli.times import parse_time_ms
-
     return parse_time_ms(text, time.time_ns() // 10**6)
 
 

@@ -1,8 +1,6 @@
 """-w protobuf: the serialized response. Several messages follow each other without a separator. For leases,
 etcdctl prints only the response header, and so does kvctl."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.cli import output

@@ -6,23 +6,21 @@ It accepts a small grammar, and a test verifies that the full parser reads it in
 kvctl starts over. That is safe, because run() never returns None after a write that may have taken effect.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time
 from binascii import b2a_base64
+lazy from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from kvstore.cli.plaintext.connection import Failed, Server, Unusual
 from kvstore.cli.process import as_bytes, cannot_write
 from kvstore.shared import context_file
 from kvstore.shared.text_files import SETTINGS_BYTES_MAX, read_limited
-
-TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from kvstore.client.errors import ClientError
+lazy from kvstore.cli.failures import ERROR
+lazy from kvstore.cli.options import Settings
+lazy from kvstore.cli.run import explain
+lazy from kvstore.cli.text import format_duration
+lazy from kvstore.client.errors import ClientError
 
 TTL_DIGITS_MAX = 18  # always fits into a signed 64-bit integer
 
@@ -149,9 +147,6 @@ def _report_failure(error: ClientError) -> int | None:
     kvctl can repeat the command without the plaintext path."""
     if error.definite:
         return None  # the full command has its own message for a rejected request
-    from kvstore.cli.failures import ERROR
-    from kvstore.cli.options import Settings
-    from kvstore.cli.run import explain
 
     print(f"Error: {explain(error, Settings())}", file=sys.stderr)
     return ERROR
@@ -247,7 +242,6 @@ def _health(server: Server, arguments: Sequence[str], switches: set[str]) -> byt
     if RESPONSE_ALARMS in _numbers(server.call("Maintenance/Alarm", b"")):
         raise Unusual
     took_s = time.perf_counter() - began
-    from kvstore.cli.text import format_duration
 
     took = format_duration(took_s)
     return f"{server.name} is healthy: successfully committed proposal: took = {took}\n".encode()

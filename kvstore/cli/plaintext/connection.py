@@ -1,15 +1,12 @@
 """Makes one gRPC request on a dedicated blocking socket, with as few imports as possible."""
 
-from __future__ import annotations
-
 import socket
 import struct
+lazy from collections.abc import Sequence
 
-TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.client.errors import ClientError
+lazy from kvstore.client.errors import ClientError, OutcomeUnknown, from_ending, repeatable
+lazy from kvstore.client.transport.replies import HeadReader
+lazy from kvstore.rpc import Status
 
 CONNECT_TIMEOUT_S, RESPONSE_TIMEOUT_S = 0.25, 5.0
 HOST_BYTES_MAX = 100  # keeps the length of the :authority header within one byte
@@ -36,8 +33,6 @@ class Failed(Exception):
 
     @property
     def error(self) -> ClientError:
-        from kvstore.client.errors import OutcomeUnknown
-
         reason = self.args[0]
         return OutcomeUnknown(reason) if isinstance(reason, str) else reason
 
@@ -177,10 +172,6 @@ def _receive(connection: socket.socket, received: bytes) -> tuple[list[bytes], b
 
 def _check(header_blocks: Sequence[bytes], *, is_write: bool) -> None:
     """Raises Unusual or Failed unless the header blocks show that the RPC succeeded."""
-    from kvstore.client.errors import from_ending, repeatable
-    from kvstore.client.transport.replies import HeadReader
-    from kvstore.rpc import Status
-
     reader = HeadReader()
     first, *_, last = [reader.read(block) for block in (header_blocks[0], *header_blocks)]
     ending = first.refusal or last.ending

@@ -1,7 +1,5 @@
 """Starts a command below guardian.py, and forwards kvctl's signals to it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -14,8 +14,6 @@ Once kvctl has sent PROCEED, it must repeat that byte within GRACE_SECONDS. Othe
 the command is suspended too until the next PROCEED.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os
@@ -24,6 +22,7 @@ import signal
 import subprocess
 import sys
 import time
+lazy import ctypes
 
 STOP, LEAVE, PROCEED, TO_ALL = 0, 126, 127, 128
 KILL_AFTER_S = 5.0
@@ -34,8 +33,6 @@ _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 
 def _prctl(option: int, value: int) -> None:
     if sys.platform == "linux":
-        import ctypes
-
         ctypes.CDLL(None).prctl(option, ctypes.c_ulong(value))
 
 

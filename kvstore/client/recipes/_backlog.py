@@ -1,7 +1,5 @@
 """Finds and removes the first waiting value of a queue, for both get() and claim()."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -5,8 +5,6 @@ is one transaction. A claim is created only while its key under `consumers/` exi
 consumer returns the claimed values to the queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

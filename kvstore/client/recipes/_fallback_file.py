@@ -6,8 +6,6 @@ Version 1 is a JSON object with `version`, `prefix`, `revision`, `listed_ns`, `r
 Invariant: an older snapshot never replaces a newer one. Writers compare and replace under a lock on PATH.lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging
@@ -17,6 +15,7 @@ import time
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from dataclasses import astuple
+lazy import fcntl
 
 from kvstore.client.arguments import to_text
 from kvstore.client.recipes.snapshots import ViewSnapshot
@@ -114,7 +113,6 @@ def _locked(path: str) -> Iterator[None]:
     if sys.platform == "win32":
         yield
         return
-    import fcntl
 
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600), "wb") as file:
         for _ in range(LOCK_ATTEMPTS):

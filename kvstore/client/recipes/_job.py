@@ -1,7 +1,5 @@
 """Background jobs, which run in the elected leader and outlast errors."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

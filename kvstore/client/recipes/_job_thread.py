@@ -1,7 +1,5 @@
 """Calls the function of a synchronous job in a thread, while the job itself runs on the background loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """The life cycle that views, instance lists, announcements and jobs share."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 

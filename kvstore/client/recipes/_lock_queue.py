@@ -5,8 +5,6 @@ queue, and the fencing token. A client holds the lock if fewer than `limit` keys
 Other keys with the same prefix are ignored (see kvstore/shared/lock_keys.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

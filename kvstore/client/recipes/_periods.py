@@ -5,8 +5,6 @@ token. It is written before the function is called, so no period gets a second r
 function after all withdraws its claim, so that the period is not recorded without a run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -10,8 +10,6 @@ A value's NAME is [PRIORITY/]NANOSECONDS[-SUFFIX]. The suffix is random, or else
 in a form that every release accepts. REVISION makes a claimed key unique, because Go's PriorityQueue reuses names.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import time

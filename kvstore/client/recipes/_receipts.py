@@ -7,8 +7,6 @@ final. The next transaction reuses the key, so a client has one receipt per conc
 lease that is never renewed, and is revoked when the client is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

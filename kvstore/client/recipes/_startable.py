@@ -4,8 +4,6 @@ A started object runs on the background loop, even in an asyncio application. It
 time, and a read, which is not a coroutine, can wait for the first response of the store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Coroutine

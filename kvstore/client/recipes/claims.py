@@ -1,7 +1,5 @@
 """Acknowledged delivery: the life of one claimed value. _consumer.py returns abandoned values."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

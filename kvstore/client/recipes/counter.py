@@ -1,7 +1,5 @@
 """A counter that many clients can update concurrently."""
 
-from __future__ import annotations
-
 from kvstore.client.arguments import to_bytes
 from kvstore.client.values import ValueClient
 

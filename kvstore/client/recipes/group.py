@@ -1,7 +1,5 @@
 """Group membership: each member publishes a value, and leaves the group when its lease expires."""
 
-from __future__ import annotations
-
 from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.recipes.registration import Registration
 from kvstore.client.recipes.view import View

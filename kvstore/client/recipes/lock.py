@@ -1,7 +1,5 @@
 """Locks: for one holder, for many readers or one writer, and for a limited number of holders."""
 
-from __future__ import annotations
-
 from kvstore.client.recipes.leased import Leased
 from kvstore.client.values import ValueClient
 

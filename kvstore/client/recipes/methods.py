@@ -1,7 +1,5 @@
 """The recipes as methods of the client."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any

@@ -4,8 +4,6 @@ Invariant: a registration overwrites the key of another process only with its fi
 without a lease. Every write requires the revision that was read, so a request that arrives late changes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

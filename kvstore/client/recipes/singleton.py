@@ -1,7 +1,5 @@
 """Runs a function in one process at a time: as the elected leader, or under a lock."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -4,8 +4,6 @@ A snapshot shares a large base dict with its predecessors, and keeps recent chan
 takes O(sqrt(n)) time on average for a view of n keys, instead of the O(n) of copying all keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from kvstore.client.results import KeyValue

@@ -1,7 +1,5 @@
 """Keeps passwords and tokens out of tracebacks, whose variables error trackers and debug pages record."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable, Mapping

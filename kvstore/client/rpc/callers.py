@@ -3,8 +3,6 @@
 A forked process starts without callers, because the connections that it inherits belong to its parent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import Sequence

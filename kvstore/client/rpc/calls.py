@@ -4,8 +4,6 @@ waiting (number 0) ── a stream slot becomes free ──► open ── trail
       └───────────────── cancel(), deadline ──────────┴─────────────────────────────────────────────────────┘
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Protocol
 

@@ -5,8 +5,6 @@ restarts or the password changes. While authentication is disabled, the client s
 is enabled, the next RPC is rejected, which also makes the client fetch a token.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

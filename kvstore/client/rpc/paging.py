@@ -1,7 +1,5 @@
 """Sizes pages by bytes, although a Range request can limit only the number of keys."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Moves a long-lived stream from member to member. Watches, announcements and hints all use this loop."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from kvstore.client.endpoints import Endpoint

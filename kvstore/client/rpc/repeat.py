@@ -1,8 +1,6 @@
 """Retries idempotent writes. Such a write must be harmless if it is applied twice, or if an earlier attempt takes
 effect after later writes. Usually a transaction's condition ensures this."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from kvstore.client.errors import OutcomeUnknown

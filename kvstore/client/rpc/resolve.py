@@ -1,7 +1,5 @@
 """Turns a client's `context` and `certs_dir` arguments into endpoints, TLS settings and a login."""
 
-from __future__ import annotations
-
 import importlib
 import os
 from dataclasses import replace

@@ -3,8 +3,6 @@
 A file that is missing, empty or invalid changes nothing, because it may be in the middle of an update.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol

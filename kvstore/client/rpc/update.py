@@ -1,7 +1,5 @@
 """The steps of a read-modify-write, between which the asyncio and synchronous clients call the user's function."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.client.arguments import to_bytes

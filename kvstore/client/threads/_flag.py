@@ -1,7 +1,5 @@
 """An event that is not tied to one thread or event loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.client.threads._shutdown import call_on

@@ -4,8 +4,6 @@ Invariant: a lock is never handed on while the block or function that it protect
 process. That code is told first. If it does not end in time, its lease is left to expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

@@ -3,12 +3,11 @@
 Each synchronous class lists its methods; their arguments, types and docstrings come from the asynchronous class.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Concatenate, Protocol, Self, cast, overload
@@ -91,7 +90,7 @@ def iterated[**Given, T](
     def wrapper(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> Iterator[T]:
         return iterate(method(self._of, *arguments, **named), self)
 
-    signature = inspect.signature(method)
+    signature = inspect.signature(method, annotation_format=Format.STRING)
     returned = signature.return_annotation.replace("AsyncIterator", "Iterator")
     wrapper.__signature__ = signature.replace(return_annotation=returned)  # type: ignore[attr-defined]
     return wrapper

@@ -4,8 +4,6 @@ Invariant: when an operation ends with a cancellation, its caller holds no resou
 a lock or lease. Cleanup therefore runs in a separate task, which a cancellation of the caller does not interrupt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import deque

@@ -1,7 +1,5 @@
 """The event loop class of the background loop, and blocking calls that also work while the process exits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -4,8 +4,6 @@ Threads and tasks do not identify a caller: pools reuse threads, generators move
 tasks. A frame belongs to exactly one call of one function.
 """
 
-from __future__ import annotations
-
 from types import FrameType
 
 

@@ -1,7 +1,5 @@
 """Controls how the client's objects are pickled, without changing how they are copied."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any, Self
 

@@ -1,7 +1,5 @@
 """The base class of leases, views, group memberships and announcements, which are open inside an `async with` block."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import weakref
@@ -12,6 +10,7 @@ from kvstore.client.threads import _shutdown
 from kvstore.client.threads.cancellation import finish, spawn
 from kvstore.client.threads.pickling import ProcessBound
 from kvstore.client.threads.turns import Turn
+lazy from kvstore.client.threads.background_loop import run
 
 _is_inside_resource: ContextVar[bool] = ContextVar("is_inside_resource", default=False)
 """Whether the running task works for a resource, such as the task that keeps a group membership's lease."""
@@ -163,6 +162,4 @@ class LocalCopy(Resource):
     def _before_read(self) -> None:
         """Resumes the updates if necessary. Reads are not coroutines, so this method uses the background loop."""
         if self._is_detached():
-            from kvstore.client.threads.background_loop import run  # most asyncio programs never need it
-
             run(self._reattach())

@@ -1,7 +1,5 @@
 """Local queues in which the tasks of one event loop take turns, instead of competing with each other at the store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable
 from typing import Self

@@ -7,8 +7,6 @@ sent its settings. If there is no such connection, the request was certainly not
 client/DESIGN.md lists the states and timers of a connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 

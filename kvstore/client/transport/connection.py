@@ -7,8 +7,6 @@ A member treats a closed connection as the death of its announcers. A connection
 therefore *parked*: its RPCs fail as usual, but its socket stays open, and still delivers the renewals that it contains.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

@@ -1,7 +1,5 @@
 """Establishes one connection (the socket, optional TLS and the server's HTTP/2 settings), or diagnoses the failure."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

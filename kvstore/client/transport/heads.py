@@ -1,7 +1,5 @@
 """Encodes the header blocks of RPCs to one endpoint. HPACK's dynamic table is not used, so blocks can be reused."""
 
-from __future__ import annotations
-
 import functools
 import math
 

@@ -13,8 +13,6 @@ Invariants:
 - receive() raises no exception other than ConnectionFault, whatever the server sends.
 """
 
-from __future__ import annotations
-
 from kvstore.client.rpc.calls import Call, CallListener
 from kvstore.client.transport.replies import Delivery, Ending, HeadReader, code_name, reset_ending
 from kvstore.rpc import Status

@@ -5,8 +5,6 @@ client/DESIGN.md lists the checks. TCP_USER_TIMEOUT would be simpler than the ch
 closes connections to a server that is too busy to read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Discovers endpoints in a domain's DNS SRV records."""
 
-from __future__ import annotations
-
 from kvstore.client.errors import Unreachable
 from kvstore.shared import srv_records
 

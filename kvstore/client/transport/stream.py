@@ -1,7 +1,5 @@
 """The client side of a streaming RPC."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

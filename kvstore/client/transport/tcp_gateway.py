@@ -1,7 +1,5 @@
 """A TCP proxy to any member that accepts connections. It copies bytes, so TLS stays end to end."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -4,8 +4,6 @@ Until then, the member's state is empty or incomplete: a serializable read would
 watch would start at revision 1, and authentication would appear to be disabled. The member still accepts connections,
 so that metrics and liveness probes work during a long transfer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Encodes the header that begins every response. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.member.state.encoding.protobuf import CONTINUED, varint

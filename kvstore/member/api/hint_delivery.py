@@ -4,8 +4,6 @@ Hints use the same feed as watch events (state/watch/feed.py), with sequence num
 therefore take turns, and a router receives all its pending hints together. Pure.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.member.state.watch.feed import Feed, FeedContext

@@ -1,7 +1,5 @@
 """Reads the conditions of a managed cluster's hosts from this member's state, for /metrics and the console."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -11,6 +9,8 @@ from kvstore.member.state.mvcc.read_view import ReadView
 from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.shared.certs_layout import revocations
 from kvstore.shared.scheduler import Job
+lazy from kvstore.hosts.conditions import conditions
+lazy from kvstore.hosts.records import PRIVATE, Fleet
 
 if TYPE_CHECKING:
     from kvstore.hosts.conditions import HostCondition
@@ -30,8 +30,6 @@ def read_hosts(machine: StateMachine) -> Job[Hosts | None]:
     """Returns the state of the hosts, or None unless the cluster is managed."""
     if machine.keyspace.current(HOSTS + b"cluster") is None:
         return None
-    from kvstore.hosts.conditions import conditions
-    from kvstore.hosts.records import PRIVATE, Fleet
 
     fleet, has_archive = Fleet(), False
     start, end = prefix_range(HOSTS)

@@ -14,8 +14,6 @@ Computing a hash takes tens of milliseconds by design, so the computations are q
 The hashes are computed in PasswordThread. Everything else runs on the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re
@@ -24,6 +22,9 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
+lazy import hashlib
+
+lazy import bcrypt
 
 from kvstore import errors, log
 from kvstore.shared.backoff import delay_s
@@ -129,8 +130,6 @@ class Passwords:
         queued_at = self._now()
 
         def work() -> bool:
-            import bcrypt  # loaded in the thread, and only if there are passwords
-
             matches = bcrypt.checkpw(password_bytes[:PASSWORD_BYTES_MAX], compared_hash)
             return matches and bool(usable_hash) and has_valid_length
 
@@ -170,8 +169,6 @@ class Passwords:
             raise errors.PasswordTooLong
 
         def work() -> bytes:
-            import bcrypt
-
             return bcrypt.hashpw(password_bytes, bcrypt.gensalt(self._cost))
 
         self._add(_NEW_HASHES, _Job(work, done))
@@ -241,8 +238,6 @@ class Passwords:
 def _digest(attempt: Attempt) -> bytes:
     """Returns a digest that identifies a login attempt until the password changes. The input includes the stored hash,
     which salts the digest."""
-    import hashlib  # imported late, because an idle member does not need it
-
     return hashlib.sha256(repr(attempt).encode()).digest()
 
 

@@ -9,8 +9,6 @@ their keys or range starts, including the compares of a transaction. Requests th
 Watches, leases, locks and elections do not count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from kvstore import errors

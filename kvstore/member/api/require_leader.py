@@ -1,8 +1,6 @@
 """Closes the streams of clients that require a leader while this member has none, and those of routers while this
 member is behind."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

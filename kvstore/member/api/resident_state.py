@@ -6,8 +6,6 @@ run one at a time, so only the largest lease counts. The rule depends on the rep
 the same limit agree. The thresholds are lower than the budget, which leaves room for writes in flight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

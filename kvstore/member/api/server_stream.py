@@ -1,7 +1,5 @@
 """The base class for streams on which the client sends one request, or several independent requests."""
 
-from __future__ import annotations
-
 from google.protobuf.message import Message
 
 from kvstore import errors

@@ -6,8 +6,6 @@ the alarm is disarmed once usage has stayed below 90% of the quota for a second.
 the leader disarms the alarms of removed members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

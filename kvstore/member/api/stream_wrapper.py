@@ -1,8 +1,6 @@
 """Wrappers around a service's stream handler that close the stream when it must not continue: when the user lacks
 permission (GuardedStream), or when there is no leader (require_leader.py)."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 

@@ -10,8 +10,6 @@ Both kinds stand for an Identity (kvstore/member/state/auth/store.py). The repli
 is still valid.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable
@@ -20,6 +18,8 @@ from random import Random
 from typing import Any, TypeGuard
 
 lazy import jwt
+lazy from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+lazy from cryptography.x509 import load_pem_x509_certificate
 
 from kvstore import errors, log
 from kvstore.member.state.auth.store import AuthStore, Identity
@@ -103,14 +103,17 @@ class SimpleTokens:
             deadlines.setdefault(token, now + self.ttl_s)
 
 
+type Key = jwt.Key  # A dataclass evaluates the annotations of its fields, which would import PyJWT.
+
+
 @dataclass(eq=False, repr=False)
 class JwtTokens:
     """Signs and verifies JSON Web Tokens. If `sign_key` is None, this member can only verify. `wall_s` returns the Unix
     time in seconds."""
 
     auth: AuthStore
-    verify_key: jwt.Key
-    sign_key: jwt.Key | None
+    verify_key: Key
+    sign_key: Key | None
     ttl_s: float
     wall_s: Callable[[], float]
     _verified: dict[str, tuple[Identity, float]] = field(default_factory=dict)
@@ -220,8 +223,7 @@ def parse_options(text: str) -> TokenOptions:
 
 
 def open_jwt(options: TokenOptions, auth: AuthStore, *, wall_s: Callable[[], float]) -> JwtTokens:
-    """Reads the keys. Raises OSError, and ValueError for keys that do not match the method or each other. Imports PyJWT
-    only here, because it loads all of `cryptography`."""
+    """Reads the keys. Raises OSError, and ValueError for keys that do not match the method or each other."""
     public, private = _read_key_file(options.public_file), _read_key_file(options.private_file)
     sign_key: jwt.Key | None
     if options.method.startswith("HS"):
@@ -261,8 +263,6 @@ def _public_key_pem(pem: bytes) -> bytes:
     """Returns the public key of a certificate, or other PEM data unchanged. Raises ValueError."""
     if b"-----BEGIN CERTIFICATE-----" not in pem:
         return pem
-    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-    from cryptography.x509 import load_pem_x509_certificate
 
     key = load_pem_x509_certificate(pem).public_key()
     return key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)

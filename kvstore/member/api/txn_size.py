@@ -1,8 +1,6 @@
 """Rejects a transaction with too many operations before it is decoded, because decoding alone could exhaust the
 member's memory. services/write_memory.py applies the exact limit afterward."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore import errors

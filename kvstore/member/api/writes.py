@@ -11,8 +11,6 @@ submit() takes a write through these steps:
 7. Pass the write to the Raft driver.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable
 from functools import partial

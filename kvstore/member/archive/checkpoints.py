@@ -1,8 +1,6 @@
 """Checkpoints, which summarize the leader's state after a log entry. Archive files record checkpoints, and a restore
 compares its replayed state with them. This module performs no I/O of its own."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple

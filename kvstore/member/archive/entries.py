@@ -7,8 +7,6 @@ before a given time precedes the first entry with a later timestamp. If that can
 clock jump, the entry is marked as uncertain. A time between the timestamp of an uncertain entry and that of its
 predecessor cannot be mapped to a log position."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterable, Iterator, Sequence

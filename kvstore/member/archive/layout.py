@@ -16,8 +16,6 @@ Format 1 named a directory after its start time and cluster ID, and its file nam
 Segments may overlap, because two leaders can archive at the same time during a leadership transfer.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace

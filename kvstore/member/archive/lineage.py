@@ -5,8 +5,6 @@ cluster if it lists the ID of one of the cluster's data directories. That exclud
 members on empty volumes, whatever their cluster IDs. A data directory that was copied or rolled back keeps its ID, so
 the end of the history must also match the leader's log."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Reads the committed entries of a write-ahead log that another process writes."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from typing import Final

@@ -4,8 +4,6 @@ retention.
 Whatever the cause of a gap, the same check finds it: the verified files must include a base snapshot and an unbroken
 log from there to the last archived entry. If they do not, the remedy is always a new base snapshot."""
 
-from __future__ import annotations
-
 import os
 import zlib
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Reads and writes the files of an archive, in any supported format."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence

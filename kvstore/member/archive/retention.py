@@ -4,8 +4,6 @@ An age is the time for which a history has been archived, by a monotonic clock (
 differences of ages, never of wall-clock times. A clock that jumps, or that differs between two stores, therefore cannot
 make a file expire early."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 

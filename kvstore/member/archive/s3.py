@@ -1,8 +1,6 @@
 """The Store for a bucket on Amazon S3 or a compatible server. obstore sends the requests and finds the credentials;
 this module decides about timeouts and retries."""
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import math

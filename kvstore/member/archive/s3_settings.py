@@ -1,8 +1,6 @@
 """Builds obstore's configuration from an s3:// URL and the AWS_* environment variables. Values are validated here,
 because obstore panics on any value that it cannot put into a URL or an HTTP header."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Mapping

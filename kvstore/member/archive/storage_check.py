@@ -1,7 +1,5 @@
 """Tries the storage of an archive before members are told to use it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping

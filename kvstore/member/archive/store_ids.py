@@ -9,8 +9,6 @@ are deleted.
 A history claims the older histories whose IDs it lists. A cluster that runs on a copied data directory makes the same
 claims as the original, so each claim is checked. This module performs no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from itertools import product

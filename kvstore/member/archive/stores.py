@@ -1,8 +1,6 @@
 """The storage of an archive: the Store interface, and its implementation for a local or network directory. s3.py
 implements it for buckets."""
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import errno
@@ -16,6 +14,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol, cast
 from urllib.parse import unquote, urlsplit
+lazy from importlib.metadata import version
 
 from kvstore.member.archive.volumes import (
     create_root,
@@ -27,6 +26,7 @@ from kvstore.member.settings.values import archive_url
 from kvstore.member.settings.values import redacted as redacted
 from kvstore.shared.disk_sync import sync_directory
 from kvstore.shared.system.durable import new_file
+lazy from kvstore.member.archive.s3 import Bucket
 
 LEFTOVER_S: Final = 24 * 3600.0
 """A temporary file that has not been modified for this many seconds was left by a process that has exited."""
@@ -78,7 +78,6 @@ def open_store(url: str, *, retry_s: float = 300.0, on_retry: Callable[[str], No
     parts = urlsplit(archive_url(url))
     if parts.scheme == "s3":
         check_library(url)
-        from kvstore.member.archive.s3 import Bucket  # obstore is optional
 
         return Bucket(url, retry_s, on_retry)
     return Folder(unquote(parts.path))
@@ -103,7 +102,6 @@ def check_library(url: str) -> None:
     advice = "--archive-url: an archive in a bucket needs obstore: pip install 'obstore>=0.12.1'"
     if find_spec("obstore") is None:
         raise ValueError(advice)
-    from importlib.metadata import version  # slow to import
 
     if [int(number) for number in re.findall(r"\d+", version("obstore"))] < [0, 12, 1]:
         raise ValueError(f"{advice} (version {version('obstore')} is too old)")

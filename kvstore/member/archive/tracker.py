@@ -3,8 +3,6 @@
 This module performs no I/O. Arguments named `now` are monotonic seconds, and `wall_ms` is Unix time in milliseconds.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ and keeps backups off the file system that is deleted with a container.
 No function accesses a mounted file system that does not lead to the archive, because its server may hang.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

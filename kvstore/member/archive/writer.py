@@ -1,7 +1,5 @@
 """Copies the committed entries of the write-ahead log to the archive, and writes heartbeats while no entries arrive."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections import deque

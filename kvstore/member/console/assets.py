@@ -1,7 +1,5 @@
 """The console's static files and their security policy, for a member and for `kvctl console`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

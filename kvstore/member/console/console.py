@@ -1,12 +1,11 @@
 """The server side of the console: its static files, the last hour of samples, and the cluster overview."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
+lazy import hashlib
 
 from kvstore.member.api.context import Context
 from kvstore.member.api.services.cluster import client_origins
@@ -17,6 +16,7 @@ from kvstore.member.http.pages import CONSOLE, TEXT, Page, PageHandler, Query, R
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.wal.writer import WalWriter
 from kvstore.transport.wire.call_metrics import CallMetrics
+lazy from kvstore.member.console.route_queries import RouteQueries
 
 if TYPE_CHECKING:
     from kvstore.member.http.app import QueryHandler
@@ -74,8 +74,6 @@ def console_routes(context: Context) -> list[Route]:
 
 def route_queries(gateway: Gateway) -> QueryHandler:
     """Returns the handler of ROUTE_QUERIES, whose modules an idle member does not need."""
-    from kvstore.member.console.route_queries import RouteQueries
-
     return RouteQueries(gateway).serve
 
 
@@ -91,7 +89,6 @@ def _page(path: Path, headers: dict[str, str]) -> Page:
         text = path.read_text()
     except OSError as error:
         return Page(f"{path.name}: {error.strerror}\n", 500, TEXT)
-    import hashlib  # imported late, because an idle member does not need it
 
     etag = hashlib.sha256(text.encode()).hexdigest()[:20]
     common_headers = {"ETag": f'W/"{etag}"', "Cache-Control": "no-cache", "X-Content-Type-Options": "nosniff"}

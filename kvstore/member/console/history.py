@@ -1,7 +1,5 @@
 """The last hour of a member's metrics, for the console's charts: one sample every 5 seconds, 27 KB in total."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence

@@ -9,8 +9,6 @@ The keys are read with the RPCs that any client uses, so the caller's permission
 thread, because choosing among thousands of instances cannot be divided into steps. Nothing is kept between requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

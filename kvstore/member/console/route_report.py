@@ -4,8 +4,6 @@ The reports are JSON objects, which files/route-report.js describes. They name t
 no address list and no password hash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

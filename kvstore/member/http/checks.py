@@ -7,8 +7,6 @@
 A check returns "" or the reason of its failure. The checks of a probe run concurrently.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence

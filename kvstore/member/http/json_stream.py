@@ -3,8 +3,6 @@
 This module does no I/O. Each byte is scanned once, no matter how the body is fragmented. The scan only finds where
 objects end, and json_mapping.parse() checks whether they are well formed."""
 
-from __future__ import annotations
-
 import re
 
 from kvstore.member.http.json_mapping import BadRequest

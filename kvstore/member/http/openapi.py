@@ -3,8 +3,6 @@
 Each message is a schema with its full name. One schema describes a message in both requests and responses, so it omits
 the notations that only requests may use (numbers for 64-bit integers, and camelCase names)."""
 
-from __future__ import annotations
-
 import functools
 import html
 import json

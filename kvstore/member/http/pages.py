@@ -1,7 +1,5 @@
 """Pages outside the JSON gateway. Independent of the HTTP library."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field

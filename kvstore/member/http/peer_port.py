@@ -1,13 +1,13 @@
 """Serves the plain HTTP pages that etcd has on its peer URLs, for scripts and probes that know only these URLs."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from kvstore.member.http.pages import JSON, Page, Query, Route
 from kvstore.member.http.server import HttpServer
+lazy from kvstore.etcd_db.schema import encode_member
+lazy from kvstore.member.api.services.cluster import listed_members
 
 if TYPE_CHECKING:
     from kvstore.member.api.context import Context
@@ -33,9 +33,6 @@ class PeerPages:
         self._headers = {"X-Etcd-Cluster-ID": f"{context.cluster_id:x}"}
 
     async def members(self, query: Query) -> Page:
-        from kvstore.etcd_db.schema import encode_member
-        from kvstore.member.api.services.cluster import listed_members
-
         members = b",".join(map(encode_member, listed_members(self._context.machine)))
         return Page(f"[{members.decode()}]\n", content_type=JSON, headers=self._headers)
 

@@ -6,8 +6,6 @@ and 3.6 sends {"error": {"code", "message", "details"}}.
 The bodies here have the fields of both versions, so that clients of both can read them.
 """
 
-from __future__ import annotations
-
 import json
 from http import HTTPStatus
 

@@ -3,8 +3,6 @@
 A service whose last instance is gone is reported for another day with zero ready instances. If its time series
 disappeared instead, an alert on the count would never fire, or would clear while the service is still down."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Mapping

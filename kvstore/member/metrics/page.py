@@ -4,8 +4,6 @@ Rendering in a thread would delay requests more, because they would wait for the
 rendering code is imported at the first scrape.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import Counter
@@ -20,10 +18,11 @@ from kvstore.member.http.server import HttpServer
 from kvstore.shared.scheduler import Job
 from kvstore.transport.wire.call_metrics import CallMetrics
 from kvstore.transport.wire.server import AddTls, Server, serve
+lazy from kvstore.member.metrics import families
+lazy from kvstore.member.metrics.instances import InstanceCounts
 
 if TYPE_CHECKING:
     from kvstore.member.api.context import Context
-    from kvstore.member.metrics.instances import InstanceCounts
     from kvstore.member.metrics.sources import Sources
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -55,8 +54,6 @@ class MetricsPage:
         return Page(text, content_type=CONTENT_TYPE)
 
     async def _text(self, count: Callable[[], Counter[tuple[str, str]]]) -> str:
-        from kvstore.member.metrics import families
-
         loop = asyncio.get_running_loop()
         instances = await loop.run_in_executor(None, count)
         process_metrics = await loop.run_in_executor(None, families.process_text)
@@ -76,7 +73,6 @@ class MetricsPage:
 
 def _load() -> InstanceCounts:
     from kvstore.member.metrics import families  # noqa: F401  imported in this thread, because it takes 10 ms or more
-    from kvstore.member.metrics.instances import InstanceCounts
 
     return InstanceCounts()
 

@@ -1,7 +1,5 @@
 """The handshake of a connection that another member has dialed."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, Protocol
 

@@ -1,7 +1,5 @@
 """The interface from the peer transport to the rest of the member."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The types of the messages that members exchange besides Raft's own. The numbers are on the wire: never reuse one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import IntEnum
 

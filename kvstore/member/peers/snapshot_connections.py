@@ -1,7 +1,5 @@
 """Opens the connection for a snapshot, from whichever end can reach the other."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Final, Protocol

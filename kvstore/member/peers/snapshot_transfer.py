@@ -12,8 +12,6 @@ confirms the snapshot and passes the message on to raft. Files are read and writ
 a slow disk stops reading the socket, so the sender waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

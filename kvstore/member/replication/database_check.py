@@ -1,7 +1,5 @@
 """Runs the full check of a database, or of a received copy, without endangering or blocking the member."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

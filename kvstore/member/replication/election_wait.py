@@ -3,8 +3,6 @@
 Members notice within milliseconds that the leader's process has exited, and so do its clients, which therefore
 reconnect during the election. "no leader" would tell them that their new member is cut off from the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore import errors

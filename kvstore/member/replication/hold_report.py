@@ -1,7 +1,5 @@
 """Reports an expiry hold (state/expiry_hold.py) in the leader's log, and to the other members for their status."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Callable

@@ -6,8 +6,6 @@ the followers, whose connections to each other carry no backlog. A burst of writ
 none of them behind.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections import deque

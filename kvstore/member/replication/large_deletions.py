@@ -10,8 +10,6 @@ Correctness does not depend on the responses: a member that is not ready, or doe
 longer to apply the entry.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Logs a warning when there is no leader, with the members that are not connected and what to do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -16,8 +16,6 @@ A slow follower that serves no such request delays no renewal, and reports nothi
 Only the leader's clock matters. It never runs faster than real time, so no lease expires early.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Callable

@@ -2,8 +2,6 @@
 also keeps a tail from which slightly lagging followers catch up (LogRetention), and the entries that slower followers
 or the archive still need (FollowerNeeds). Pure."""
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@ wait is taken relative to CPU time, and event loop lag and pings exclude the tim
 busy.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections import deque

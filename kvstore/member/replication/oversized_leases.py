@@ -4,8 +4,6 @@ A member accepts no key that makes a lease so large (api/resident_state.py). Suc
 memory limit was lowered, or after a restore or an upgrade, and its expiry cannot be rejected.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.member.state.deletion_cost import lease_cost

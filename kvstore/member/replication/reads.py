@@ -7,8 +7,6 @@ context (request ID). A context is never reused, so a late response cannot be mi
 monotonic seconds, passed in.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -20,8 +20,6 @@ Child processes, the network and the clock are accessed through the Host interfa
 code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Collection, Sequence

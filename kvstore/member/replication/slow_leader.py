@@ -6,8 +6,6 @@ merely because a follower has less work. That time doubles with each transfer, u
 leader again. Members that are all too slow to lead therefore rarely pass leadership around.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

@@ -2,8 +2,6 @@
 
 A snapshot is created while writes continue, and is sent over a dedicated connection."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -18,8 +18,6 @@ raises the CORRUPT alarm and changes nothing.
 No comparison runs while nothing is written. Members that do not respond, or do not support comparisons, are left out.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial

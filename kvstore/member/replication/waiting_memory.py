@@ -1,7 +1,5 @@
 """Limits the memory of all requests that wait for this member to catch up, or for an election. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore import errors

@@ -1,8 +1,6 @@
 """Keeps the expiry dates of a member's certificates current. Handshakes also reload changed files, but connections last
 for weeks, so without this check a renewed certificate could go unnoticed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 

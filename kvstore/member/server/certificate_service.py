@@ -1,7 +1,5 @@
 """Enforces the cluster's revocations on this member's connections, and implements kvstore.v1.Certificates."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -6,8 +6,6 @@ behind, or have a different compaction revision, are left out of that round. A m
 voters gets the CORRUPT alarm, and the whole cluster rejects writes until an operator disarms it. If no quorum agrees,
 the alarm names member 0, as in etcd."""
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping

@@ -7,8 +7,6 @@ buffer, and writes wait only if that buffer fills up. The rename is atomic and b
 member may crash at any point.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

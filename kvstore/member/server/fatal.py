@@ -3,8 +3,6 @@
 A failed start raises MemberFailed. A member that is already serving calls fail(), which exits immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Implements kvstore.v1.Hosts. Enrollments go to the registrar of `kvctl up`, so that a member holds no CA key."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time
@@ -13,6 +11,8 @@ from kvstore.member.state.mvcc.read_view import ReadView
 from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.rpc import GATEWAY, Methods, Status, UnaryCall, UnaryMethod
 from kvstore.shared.certs_layout import DESCRIBE_PATH, ENROLL_PATH, may_enroll
+lazy from kvstore.hosts.records import CLUSTER_KEY, Fleet
+lazy from kvstore.pb.hosts_pb2 import DescribeResponse
 
 REQUEST_BYTES_MAX = 16 << 10
 """An application with all its keys has about one kilobyte."""
@@ -34,9 +34,6 @@ class HostService:
     def _describe(self, call: UnaryCall, data: bytes) -> None:
         if not call.common_name or GATEWAY in call.metadata:
             raise errors.PermissionDenied
-        # These are imported late, because the member of an unmanaged cluster does not need their memory.
-        from kvstore.hosts.records import CLUSTER_KEY, Fleet
-        from kvstore.pb.hosts_pb2 import DescribeResponse
 
         response = DescribeResponse(member_id=self._context.member_id, time_ms=time.time_ns() // 1_000_000)
         keyspace = self._context.machine.keyspace

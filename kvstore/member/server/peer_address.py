@@ -4,8 +4,6 @@ This happens only if --initial-advertise-peer-urls has changed since the last st
 is authoritative, because `kvctl member update` may have changed it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

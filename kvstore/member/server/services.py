@@ -4,8 +4,6 @@ Sockets are bound early in startup, so that the start fails immediately if a por
 the member is serving wait in the socket's backlog.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

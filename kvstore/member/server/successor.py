@@ -8,8 +8,6 @@ An address may be meaningful on this host only, and the member has no credential
 member therefore does not verify the address itself. Instead, kvctl verifies it through a connection that the member
 relays, in the same way as the member will later relay client connections."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Sequence
@@ -19,10 +17,11 @@ from google.protobuf.message import DecodeError
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from kvstore.rpc import Status, StreamCall
+lazy from kvstore.client.endpoints import parse_endpoints
+lazy from kvstore.client.transport.tcp_gateway import Gateway
 
 if TYPE_CHECKING:
     from kvstore.client.endpoints import Endpoint
-    from kvstore.client.transport.tcp_gateway import Gateway
 
 RELAYED_BYTES_MAX = 1 << 20
 """The most bytes that one RPC relays in both directions together. A TLS handshake and a request need a few
@@ -40,8 +39,6 @@ class SuccessorFile:
 
     def endpoints(self) -> list[Endpoint]:
         """Returns the addresses in the file. Raises OSError and ValueError."""
-        from kvstore.client.endpoints import parse_endpoints  # most members never need the client
-
         with open(self.path) as file:
             parsed = parse_endpoints(file.read())
         for endpoint in parsed:
@@ -51,8 +48,6 @@ class SuccessorFile:
 
 
 def gateway_to(endpoints: Sequence[Endpoint]) -> Gateway:
-    from kvstore.client.transport.tcp_gateway import Gateway
-
     targets = [endpoint.target.rpartition(":") for endpoint in endpoints]
     return Gateway([(host.strip("[]"), int(port)) for host, _, port in targets], retry_delay_s=0.0)
 

@@ -1,8 +1,6 @@
 """Settings for finding the initial members through a discovery service: --discovery (etcd's v2 protocol), or
 --discovery-endpoints with --discovery-token (the v3 protocol)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any

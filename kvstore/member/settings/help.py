@@ -1,7 +1,5 @@
 """The text of `kvstore --help`."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterable, Iterator
 

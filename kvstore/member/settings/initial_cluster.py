@@ -5,8 +5,6 @@ IDs are computed as in etcd, so that kvstore and etcd produce the same IDs. A me
 SHA-1 of the member's sorted peer URLs and the cluster token. A cluster ID is computed in the same way from the sorted
 member IDs. As in etcd 3.5.1, the default member is 8e9e05c52164694d in cluster cdf818194e3a8c32."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,8 +1,6 @@
 """Determines how much memory this process may use: the host's memory, or the cgroup limit if that is lower. Containers
 and systemd's MemoryMax and MemoryHigh set such limits."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ Leases are written with their TTL but not with the remaining time, which only th
 lease starts with its full TTL, as under a new leader.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Iterable, Iterator, Sequence

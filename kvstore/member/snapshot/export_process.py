@@ -12,8 +12,6 @@ process exits when the member exits.
 The results on the right are written to stdout. NUMBER and BLOCK_POSITION are the structs in spool.py.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """Makes snapshots and hashes of a running member, in a child process (export_process.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -9,6 +7,7 @@ import os
 import subprocess
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
+lazy import tempfile
 
 from kvstore.member.child_process import ChildFailed, ChildFoundCorruption, ChildProcess
 from kvstore.member.large_files import free
@@ -31,8 +30,6 @@ class Snapshot:
 
     def __init__(self, exporter: Exporter) -> None:
         """Creates the spool file, through which the child passes the snapshot's blocks. Raises ExportFailed."""
-        import tempfile  # imported late, because an idle member does not need it
-
         self._exporter = exporter
         try:
             self._file = tempfile.TemporaryFile(dir=exporter.directory, buffering=0)  # noqa: SIM115  see close()

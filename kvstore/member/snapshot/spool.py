@@ -6,14 +6,13 @@ writer can then reuse the places (block-sized slots in the file) of those blocks
 small and in the CPU cache. Otherwise it grows.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import struct
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
+lazy import hashlib
 
 BLOCK_BYTES = 256 << 10
 """The member reads and sends one block per event-loop iteration. With 1 MiB blocks, concurrent puts take 50% longer."""
@@ -32,8 +31,6 @@ class SpoolWriter:
 
     def __init__(self, descriptor: int, announce: Callable[[bytes], object]) -> None:
         """`announce` is called with a BLOCK_POSITION message after each block has been written."""
-        import hashlib  # imported late, because the reading process does not need OpenSSL
-
         self._descriptor = descriptor
         self._announce = announce
         self._digest = hashlib.sha256()

@@ -4,8 +4,6 @@ which etcd stores them.
 Both store bcrypt hashes of passwords. Login tokens are not converted, so clients have to log in again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

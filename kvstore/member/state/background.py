@@ -1,7 +1,5 @@
 """Runs the state machine's long work as jobs of the member's scheduler. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.shared.scheduler import Job, Scheduler

@@ -1,7 +1,5 @@
 """The replicated list of members. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from kvstore.member.state.encoding.records import MEMBERS, META

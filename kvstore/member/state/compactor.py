@@ -1,8 +1,6 @@
 """Runs physical compaction, which removes superseded versions of keys, and reports its progress. The work is divided
 into slices, which are short, rate-limited batches of removals (mvcc/compaction.py). Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.member.state.mvcc.compaction import RECORD_BYTES, SLICE_EVERY_S, Compaction, CompactionRate

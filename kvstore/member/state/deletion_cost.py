@@ -1,7 +1,5 @@
 """Estimates the memory that a deletion takes in the member and its storage process, until it is stored. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.member.state.lessor import KEY_BYTES, Lease

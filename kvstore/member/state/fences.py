@@ -8,8 +8,6 @@ Only such announcers set fences, so other announcements cost nothing, and a clus
 its first fence.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from typing import Final

@@ -1,7 +1,5 @@
 """Metrics of the state machine. They are kept when a snapshot replaces the state."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from time import perf_counter, time
 from typing import Final

@@ -1,7 +1,5 @@
 """Answers read requests from the local key space, and measures them. Pure."""
 
-from __future__ import annotations
-
 from kvstore.member.state.apply import txn
 from kvstore.member.state.meters import StateMeter
 from kvstore.member.state.mvcc import ranges

@@ -4,8 +4,6 @@ An instance's *role* is whatever decides which requests it gets. Its *replacemen
 that have the same role and renew on time. Roles are read only during a mass silence, and never for a renewal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 from typing import Final
 

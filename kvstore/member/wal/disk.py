@@ -5,8 +5,6 @@ until everything is written. After a failed sync the caller must stop: Linux mar
 fsync succeeds.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

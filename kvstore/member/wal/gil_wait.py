@@ -6,8 +6,6 @@ request the GIL, and the kernel counts each of these sleeps. A sync sleeps only 
 any further sleeps were spent waiting for the GIL.
 """
 
-from __future__ import annotations
-
 import resource
 import sys
 from typing import Final

@@ -15,8 +15,6 @@ Invariants
 One thread at a time may use a Wal. A Wal does not know which entries are committed or applied.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ reads entries that a follower needs and that are no longer in memory, while the 
 A frame is the unit of writing, and its chain value is a CRC that also covers the earlier frames of its segment. A mark
 is an item of a sparse index that locates entries in the segment files. format.py defines them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -17,8 +17,6 @@ After a failed write the thread calls on_failure once and exits. Nothing is writ
 The queue itself is unbounded, because Raft rejects proposals above its limit of uncommitted bytes.
 """
 
-from __future__ import annotations
-
 import collections
 import queue
 import threading

@@ -1,7 +1,5 @@
 """Creates, registers, pauses and replaces the ACME account that all proxies share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

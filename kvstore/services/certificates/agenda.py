@@ -1,7 +1,5 @@
 """The queue of sites whose next step is planned. Pure. Times are in milliseconds of Unix time."""
 
-from __future__ import annotations
-
 import heapq
 
 from kvstore.services.certificates.records import Site

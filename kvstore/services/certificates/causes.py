@@ -1,7 +1,5 @@
 """Charges the error responses of a CA to their cause. Pure."""
 
-from __future__ import annotations
-
 import re
 
 from kvstore.services.certificates.schedule import Cause

@@ -1,7 +1,5 @@
 """Follows the certificates, orders and challenges in the store."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -8,8 +8,6 @@ one certificate however often that happens.
 A change of a route or a record plans only the affected sites again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ This module imports `cryptography`, which a proxy loads only if it has supplied 
 encrypted keys itself, so serving certificates does not need `cryptography` (selection.py).
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 from datetime import UTC, datetime, timedelta

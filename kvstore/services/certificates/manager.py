@@ -1,7 +1,5 @@
 """Combines the components that give one proxy its certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence, Set

@@ -4,8 +4,6 @@ A certificate belongs to a whole host. A host is therefore plain only if every s
 for that, so that no service can turn off HTTPS for another one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 
 from kvstore.catalog.instance import Instance

@@ -4,8 +4,6 @@ The result is advisory, because many hosts cannot reach their own public address
 never prevents an order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Watches the names that the CA has rejected, and reports when the cause may have gone."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -14,8 +14,6 @@ Fields with their default value are omitted, and readers ignore unknown fields. 
 PKCS #8 in base64. The key's password is the proxies' secret, which `secret_id` identifies.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import re

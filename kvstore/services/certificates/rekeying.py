@@ -1,7 +1,5 @@
 """Moves the sites' certificates to a new secret after a leak, while no proxy is connected."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from dataclasses import replace

@@ -6,8 +6,6 @@ Invariants:
 - No stored time delays an attempt by more than MAX_DELAY.
 """
 
-from __future__ import annotations
-
 import zlib
 from dataclasses import replace
 from enum import Enum, StrEnum

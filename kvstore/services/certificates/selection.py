@@ -3,8 +3,6 @@
 A handshake only reads what is in memory. It never orders a certificate, and never waits for the store.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 import textwrap

@@ -1,13 +1,13 @@
 """Reads the certificates that a user supplies in files, and shares them with the other proxies."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
+
+lazy from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from kvstore.client import Client, ClientError, Compare, Op
 from kvstore.services.certificates.context import server_context
@@ -17,6 +17,7 @@ from kvstore.services.certificates.secret import Secret
 from kvstore.transport.tls.contexts import load_pair
 from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.tls.reloaded import ReloadableValue
+lazy from kvstore.services.certificates import keys
 
 POLL_S = 1.0
 
@@ -128,10 +129,6 @@ class SuppliedCertificates:
 
 def _read(cert_file: str, key_file: str, secret: Secret) -> tuple[list[str], Certificate]:
     """Returns the host names of a certificate, and its record. Raises TlsError."""
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key
-
-    from kvstore.services.certificates import keys
-
     load_pair(server_context(), cert_file, key_file)  # only validates; its errors name the file and the cause
     try:
         with open(cert_file, "rb") as chain, open(key_file, "rb") as key:

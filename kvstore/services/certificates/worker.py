@@ -4,8 +4,6 @@ Every message is one line of JSON. The first line of input has the settings and 
 [ID, METHOD, ARGUMENTS], whose reply is [ID, RESULT, ERROR]. The process exits when its input ends.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

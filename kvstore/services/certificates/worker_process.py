@@ -4,8 +4,6 @@
 run in a child process, which is stopped when it is idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -3,8 +3,6 @@
 It also records the configured CA, for kvctl and for the proxies that have none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Finds the instances that the argument of `kvctl drain` or `kvctl services switch` refers to. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping

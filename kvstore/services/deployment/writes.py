@@ -1,7 +1,5 @@
 """Makes the writes of a switch, and remembers them in order to undo them."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence

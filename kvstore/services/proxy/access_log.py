@@ -1,13 +1,12 @@
 """The built-in proxy's access log, which has one JSON object per request."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging
 import sys
 import time
 from typing import TYPE_CHECKING
+lazy from logging import handlers
 
 from kvstore.catalog.instance import format_time
 from kvstore.services.proxy.exchange import Exchange
@@ -63,6 +62,4 @@ class AccessLog:
 
 
 def _open(path: str) -> WatchedFileHandler:
-    from logging import handlers  # imported late, because it takes 0.5 MB that most proxies do not need
-
     return handlers.WatchedFileHandler(path, encoding="ascii")

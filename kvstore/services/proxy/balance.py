@@ -23,8 +23,6 @@ Standby instances, which a traffic split gives 0%, are the last resort: they are
 connections, and for a retry after all others have failed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Each handshake checks the files with one stat() each. If the new files cannot be
 not match the certificate yet, the old certificate stays in use, and the error is logged once.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 

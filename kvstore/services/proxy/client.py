@@ -1,7 +1,5 @@
 """Serves a client's connection: one request after another, so that pipelined requests are answered in order."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

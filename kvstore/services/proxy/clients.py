@@ -6,8 +6,6 @@ does the client that holds the most lose its largest connections, so the request
 In HTTP/2, a few bytes of input can allocate far more before the timer fires, so its growth also triggers a check.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import logging

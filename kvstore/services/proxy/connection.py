@@ -11,8 +11,6 @@ Progress in sending is what the peer has acknowledged. The kernel buffers megaby
 minutes before the socket becomes writable again. The kernel is asked only after a wait, or while the proxy stops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

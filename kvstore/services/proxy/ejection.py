@@ -14,8 +14,6 @@ requests again. Until one of those requests succeeds, a single failure is enough
 has worked for as long as its last ejection lasted, its record is cleared, and its next ejection lasts `base_s`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass

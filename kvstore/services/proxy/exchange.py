@@ -16,8 +16,6 @@ The proxy answers "Expect: 100-continue" itself, once there is an instance that 
 responses are dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

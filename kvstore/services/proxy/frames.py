@@ -4,8 +4,6 @@ A proxy that forwards the bytes of a websocket may insert its own frame only bet
 such as a close frame, may also appear between the fragments of a message.
 """
 
-from __future__ import annotations
-
 import struct
 
 GOING_AWAY = 1001  # the close code of a server that shuts down

@@ -8,8 +8,6 @@ are removed unless the client is a trusted proxy. No Via header is added, becaus
 compression. Instead, each pass through a built-in proxy adds an entry to CDN-Loop (RFC 8586), which limits loops.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import time

@@ -14,8 +14,6 @@ stop() ─► earlier requests finish ─► a moment without requests, if there
 In both cases, a request has finished when the client has received the response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

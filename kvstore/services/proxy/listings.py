@@ -1,7 +1,5 @@
 """Caches the candidates and access rules of a service's routes (catalog/candidates.py), with their states. Pure."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 

@@ -5,8 +5,6 @@ the head, because it cannot skip the body of a response to HEAD, and does not re
 Whatever follows a message, such as a pipelined request, therefore stays in the connection's buffer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """Decides whether an address leads to one of a server's own listening sockets."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 

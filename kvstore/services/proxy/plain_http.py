@@ -3,8 +3,6 @@
 Challenges are answered over HTTPS too, because a CA follows the redirect of a CDN in front of the proxy.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

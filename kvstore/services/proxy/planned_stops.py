@@ -1,7 +1,5 @@
 """Remembers which instances were stopped on purpose, because a broken connection looks the same after a crash. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.catalog.instance import Instance

@@ -5,8 +5,6 @@ silent connections with TCP keepalive. The instance's kernel answers the probes,
 draining keeps its requests. This requires Linux.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

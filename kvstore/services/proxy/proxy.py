@@ -16,8 +16,6 @@ and Hahne). The multiples are ordered:
 The idle client connections together count as one more service.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

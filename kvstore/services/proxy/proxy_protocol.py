@@ -3,8 +3,6 @@
 The library parses a complete header. This module finds the header's end, because the client's own data follows it.
 """
 
-from __future__ import annotations
-
 import struct
 from ipaddress import IPv6Address
 

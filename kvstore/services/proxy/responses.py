@@ -1,7 +1,5 @@
 """Counts what the visitors of a service get, whether an instance or the proxy has responded. Pure."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -6,8 +6,6 @@ respond. As in Finagle and Envoy, the budget is a fraction of the recent request
 services.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ A sticky cookie holds a salted hash of the instance's key. Every proxy computes 
 not know the salt cannot find the instance's address by trying candidates.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Sequence

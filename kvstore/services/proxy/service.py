@@ -21,8 +21,6 @@ What happens to a request:
 balance.py, ejection.py, retry.py and route_options.py decide, and exchange.py transfers the data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

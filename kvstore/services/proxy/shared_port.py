@@ -5,8 +5,6 @@ kernel is therefore first told to give new connections to the other socket. A pr
 returning the position of a socket in the order in which the sockets began to listen (socket(7)).
 """
 
-from __future__ import annotations
-
 import array
 import contextlib
 import os

@@ -5,8 +5,6 @@ GET /metrics  the same in Prometheus format
 GET /ready    200 once the routes are loaded (with --service: while an instance is ready), and 503 during shutdown
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ during handshakes. That transport also allocates 256 KiB for each connection. Th
 transport instead, and allocates nothing for TLS until the client sends its first bytes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ fast as the other accepts data. When the proxy itself has to end a websocket, it
 1001 (going away), between two frames, and gives them CLOSE_TIMEOUT_S to close. Other protocols just get that time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

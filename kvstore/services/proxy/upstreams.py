@@ -10,8 +10,6 @@ probe, which sends nothing. Only if the probe's connection is closed too does th
 then do requests wait for a refusal before they are sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ written only if no such instance is stored as ready, and each instance removes t
 later deliberate stop therefore does not look like a crash.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ service's keys, so replicas with different rules do not overwrite each other. An
 the record differs from its own rules, so the replicas of a settled service cause no requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

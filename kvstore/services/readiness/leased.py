@@ -11,8 +11,6 @@ succeeded, because the retry writes the same value under the same lease. If the 
 unavailable for longer than the TTL or lost its data, the instance is announced again under a new lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

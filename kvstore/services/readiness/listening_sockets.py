@@ -1,7 +1,5 @@
 """Finds the listening TCP sockets of this host and their processes. Without Linux's /proc, it finds none."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

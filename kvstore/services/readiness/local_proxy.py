@@ -3,8 +3,6 @@
 While the store works, nothing is sent. system/local_instances.py describes the channel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

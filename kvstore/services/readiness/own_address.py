@@ -4,8 +4,6 @@ That address is the source address of connections to the store. A loopback addre
 store is reached over loopback, the source address for the members' advertised URLs is used instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Awaitable, Callable, Iterable

@@ -8,8 +8,6 @@ One SIGCHLD handler reaps all children, which must therefore be started through 
 would compete with the reaping of orphans.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

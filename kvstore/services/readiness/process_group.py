@@ -8,8 +8,6 @@ Many programs abort their work on a second stop signal. A process is therefore s
 one already: with the whole group, or from a launcher that has a handler, such as a script with a trap.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

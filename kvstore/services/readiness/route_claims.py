@@ -14,8 +14,6 @@ A claim without a lease was written by an operator, and is left alone. The acces
 have no lease either (kept_rules.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

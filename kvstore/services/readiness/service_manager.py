@@ -4,8 +4,6 @@ In a unit with Type=notify, systemd waits for READY=1 from the process that it s
 kvctl and not the command. With WatchdogSec= it also expects WATCHDOG=1 regularly (sd_watchdog_enabled(3)).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

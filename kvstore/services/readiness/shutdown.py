@@ -4,8 +4,6 @@ SIGTERM and SIGINT always request a shutdown. Other signals depend on the comman
 but makes Java print its threads. SIGWINCH stops Apache, but terminals send it when their window changes size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable, Iterator

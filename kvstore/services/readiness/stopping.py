@@ -1,7 +1,5 @@
 """Stops the command of an instance that has been withdrawn."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -1,12 +1,13 @@
 """Reads and watches the stored instances of one service or all services, with drains, traffic splits and routes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from kvstore.catalog.instance_table import InstanceTable, Item
 from kvstore.catalog.routes import ROUTES_ROOT, Route, RouteTable, read_table
+lazy from kvstore.client.arguments import to_bytes
+lazy from kvstore.client.errors import PermissionDenied
+lazy from kvstore.client.threads.cancellation import race
 
 if TYPE_CHECKING:
     from kvstore.client import Client, View
@@ -43,8 +44,6 @@ async def follow(client: Client, root: bytes, on_change: Callable[[InstanceTable
 
 async def follow_view(view: View, on_change: Callable[[InstanceTable], None]) -> None:
     """Works like follow(), with a view that is already open."""
-    from kvstore.client.arguments import to_bytes
-
     instances = InstanceTable()
     instances.apply(Item(to_bytes(key), value) for key, value in view.items())
     on_change(instances)
@@ -58,9 +57,6 @@ async def follow_with_routes(
 ) -> None:
     """Works like follow(), and also calls on_change() when a claim changes. The route table is None if the user may not
     read the claims."""
-    from kvstore.client.errors import PermissionDenied
-    from kvstore.client.threads.cancellation import race
-
     instances: InstanceTable | None = None
     routes: RouteTable | None = None
 

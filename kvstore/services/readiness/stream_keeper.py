@@ -8,8 +8,6 @@ up stays open for another TTL, because closing it would start the grace period.
 stream_machine.py decides what to send. This module owns the stream and the timers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ the instance before it stops the command. The kernel stops a background process 
 or changes its settings (SIGTTOU). Then the command is brought to the foreground, and Ctrl-C reaches it directly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

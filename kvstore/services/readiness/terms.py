@@ -1,7 +1,5 @@
 """The settings and callbacks that stream-based and lease-based registrations share."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

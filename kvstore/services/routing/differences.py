@@ -4,8 +4,6 @@ Instances are immutable, and every stage of a router passes on the same object f
 identity is therefore sufficient. An equal copy counts as a change, which costs time but gives the same results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import compress, count
 from operator import is_not

@@ -8,8 +8,6 @@ under _id has none of these problems, and no other service can take it. That nam
 so a client needs no other name server. A pool uses its service's targets, because Caddy binds a session to the target.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Mapping, Sequence, Set

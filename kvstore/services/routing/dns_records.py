@@ -3,8 +3,6 @@
 dnspython would encode every record again for every query, which takes milliseconds for a large service.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import struct
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """The UDP and TCP sockets of a DNS server (RFC 1035, 7766). dns_zone.py builds the responses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -9,8 +9,6 @@ most programs listen on only one of them. The chosen address stays in use as lon
 accepts connections, even if the name server returns the addresses in another order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -9,8 +9,6 @@ about to claim the route again. Such a claim is *lost*. Its route is kept while 
 lists the route, but for at most keep_s seconds. view.py decides how long the router keeps a vanished instance.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence

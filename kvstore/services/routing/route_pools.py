@@ -6,8 +6,6 @@ External proxies know only routes and services. A *pool* is a derived service th
 announced route. A pool's name includes its service, so a proxy's rules for one service never lead to another service.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import math

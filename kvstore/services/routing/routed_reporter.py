@@ -6,8 +6,6 @@
 The interval starts on the announcer's clock and ends on this host's, so its accuracy depends on clock synchronization.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -8,8 +8,6 @@ content. A file is replaced once its patches are larger than its snapshot, so th
 proportional to the size of the change. A last line that a crash has truncated is ignored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ Invariant: a reader, even after a power failure, finds either the old content or
 has returned, it finds the new content. All functions raise OSError.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

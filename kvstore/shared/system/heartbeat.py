@@ -1,7 +1,5 @@
 """Reports a long-running command's present state to `kvctl up` or systemd."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

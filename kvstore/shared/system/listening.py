@@ -1,7 +1,5 @@
 """Opens listening sockets, and hands them from `kvctl up` to the proxy."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -7,8 +7,6 @@ a restarted proxy ignores old datagrams. See docs/development/decisions/0012-con
 The supervisor imports this module, so it imports little.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -1,15 +1,11 @@
 """Temporary files that stay in memory if the system allows it, and so work on a full or read-only disk."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys
 from collections.abc import Iterator
-
-TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, which the supervisor of `kvctl up` does not import
-if TYPE_CHECKING:
-    from typing import IO
+lazy import tempfile
+lazy from typing import IO
 
 
 def memory_file(content: bytes = b"") -> IO[bytes]:
@@ -32,8 +28,6 @@ def as_path(content: bytes) -> Iterator[str]:
         with memory_file(content) as file:
             yield f"/proc/self/fd/{file.fileno()}"
     else:
-        import tempfile
-
         with tempfile.NamedTemporaryFile() as named:
             named.write(content)
             named.flush()
@@ -45,7 +39,6 @@ def _create() -> IO[bytes]:
     if hasattr(os, "memfd_create"):
         with contextlib.suppress(OSError):
             return open(os.memfd_create("kvstore"), "w+b", buffering=0)
-    import tempfile  # imported late because it is slow to import
 
     with contextlib.suppress(OSError):
         return tempfile.TemporaryFile(buffering=0, dir="/dev/shm")

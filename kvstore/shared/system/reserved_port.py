@@ -1,7 +1,5 @@
 """Reserves a port on loopback for a child process that has yet to listen on it."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterator

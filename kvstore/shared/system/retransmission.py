@@ -1,7 +1,5 @@
 """Makes TCP recover promptly from a short network outage."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys

@@ -1,7 +1,5 @@
 """The sending side of sd_notify(3). The supervisor of `kvctl up` imports this module, so it imports little."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import socket

@@ -1,7 +1,5 @@
 """Inspects and discards the data that the kernel has yet to deliver on a TCP connection."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Lets the periodic jobs of a process wake it together, because a wakeup costs an idle process more than the jobs."""
 
-from __future__ import annotations
-
 import random
 import time
 

@@ -1,7 +1,5 @@
 """The files through which kvstore's systemd units learn about each other. Their sandboxes can all see these paths."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvstore.shared.path_checks import is_symlink

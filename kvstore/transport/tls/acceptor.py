@@ -15,8 +15,6 @@ round trips. Handshakes that are waiting for the thread do not count, because ot
 thousands of clients connect simultaneously.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
@@ -27,6 +25,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import cast
 from weakref import WeakKeyDictionary
+
+lazy from dns import exception, resolver
 
 from kvstore import log
 from kvstore.shared.token_bucket import TokenBucket
@@ -434,8 +434,6 @@ async def _names_of(address: str) -> list[str]:
 
 
 def _ptr_records(address: str) -> list[str]:
-    from dns import exception, resolver
-
     try:
         return [str(record.target) for record in resolver.resolve_address(address, lifetime=NAMES_TIMEOUT_S)]
     except exception.DNSException:

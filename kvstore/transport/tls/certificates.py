@@ -4,8 +4,6 @@ Certificates are dicts as SSLObject.getpeercert() returns them, empty if nothing
 Go's crypto/x509, as etcd's flags assume: a subject's CN is never a host name.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime

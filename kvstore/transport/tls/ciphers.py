@@ -1,7 +1,5 @@
 """Translates Go's names of cipher suites, which etcd's --cipher-suites takes, to OpenSSL's. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 # The suites of TLS 1.3 are always on, as in Go: --cipher-suites does not choose among them.

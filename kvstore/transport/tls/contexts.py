@@ -1,11 +1,11 @@
 """Creates TLS contexts from the settings. Only this module loads certificates, keys, CAs and revocation lists. Its
 functions block on file I/O."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from dataclasses import dataclass
+
+lazy from cryptography import x509
 
 from kvstore.transport.tls import certificates, ciphers
 from kvstore.transport.tls.der import read_der
@@ -149,8 +149,6 @@ def _readable_reason(reason: str) -> str:
 
 def _revoked(path: str) -> frozenset[int]:
     """Returns the serial numbers in a revocation list. As in etcd, its signature and dates are not checked."""
-    from cryptography import x509  # takes about 11 MB, so it is loaded only if there is a list
-
     _check_readable(path)
     with open(path, "rb") as file:
         data = file.read()
@@ -179,8 +177,6 @@ def refusal(settings: TlsSettings, ssl_object: ssl.SSLObject, revoked: frozenset
 
 def serials(ssl_object: ssl.SSLObject) -> Iterator[int]:
     """Yields the serial numbers of the verified chain: the certificate and its CAs."""
-    from cryptography import x509
-
     # A resumed session has no chain.
     for der in ssl_object.get_verified_chain() or filter(None, [ssl_object.getpeercert(binary_form=True)]):
         yield x509.load_der_x509_certificate(der).serial_number

@@ -4,8 +4,6 @@ The ssl module does not expose the certificates that a context has loaded, and c
 member with TLS. So this module reads the two fields that it needs from the DER encoding (RFC 5280 4.1).
 """
 
-from __future__ import annotations
-
 import binascii
 import os
 from collections.abc import Iterator

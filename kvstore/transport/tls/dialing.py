@@ -1,7 +1,5 @@
 """TLS for connections to other members: the context for dialing them, and the check of their certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """TLS errors. They have their own module so that a member without TLS need not load the rest of the package."""
 
-from __future__ import annotations
-
 import sys
 
 

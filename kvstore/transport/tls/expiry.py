@@ -1,7 +1,5 @@
 """Finds out when the certificates of a member expire, and logs warnings before they do."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from datetime import UTC, datetime

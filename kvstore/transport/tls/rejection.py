@@ -3,8 +3,6 @@
 The ssl module cannot send an alert after the handshake, and clients report a closed connection as a network failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import cast

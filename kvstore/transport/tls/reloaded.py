@@ -1,7 +1,5 @@
 """A value that is loaded from files and reloaded when they change, for example when a certificate is renewed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 

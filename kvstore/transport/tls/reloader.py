@@ -5,8 +5,6 @@ The check is one stat() for each file. It may block, so it runs on the thread th
 cannot be used, the old certificates stay in use, and each error is logged once.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Mapping, Sequence
@@ -18,6 +16,7 @@ from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.tls.expiry import Expiry, ExpiryLog
 from kvstore.transport.tls.reloaded import ReloadableValue
 from kvstore.transport.tls.settings import TlsSettings
+lazy from kvstore.transport.tls import self_signed
 
 
 class Url(Protocol):
@@ -33,8 +32,6 @@ def open_side(settings: TlsSettings, data_dir: str, urls: Sequence[Url]) -> Cert
     TLS. `urls` are the listen URLs. With --auto-tls, the certificate is created first. This blocks, and raises
     TlsError."""
     if settings.auto:
-        from kvstore.transport.tls import self_signed  # loads cryptography, which is not needed otherwise
-
         settings = self_signed.with_certificate(
             settings, data_dir, [url.host for url in urls if url.scheme != "unixs"]
         )

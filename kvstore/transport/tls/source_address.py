@@ -8,8 +8,6 @@ Invariant: a peer that accepts either of the two sources is reached. If they are
 advertised address, there is only one attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Queues the steps of TLS handshakes for their thread, the newest step first."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

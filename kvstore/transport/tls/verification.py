@@ -14,8 +14,6 @@ ctypes, in the library that the ssl module uses. In a Python with statically lin
 reached, and OpenSSL's own rules apply.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes
@@ -23,6 +21,7 @@ import functools
 import ssl
 import threading
 from collections.abc import Callable, Iterator
+lazy import _ssl
 
 _STORE_CLASS = 4  # CRYPTO_EX_INDEX_X509_STORE
 _COMMON_NAME = 13  # NID_commonName
@@ -43,8 +42,6 @@ class _OpenSsl:
     constructor raises AttributeError or OSError if the library is not accessible."""
 
     def __init__(self) -> None:
-        import _ssl
-
         self._library = ctypes.CDLL(_ssl.__file__)  # also resolves symbols of the libraries that _ssl links
         self._x509_check_issued = self._function("X509_check_issued", _int, _pointer, _pointer)
         self._x509_verify = self._function("X509_verify", _int, _pointer, _pointer)

@@ -5,8 +5,6 @@ Invariants:
   2. Time in which the member did not run, or did not read from a connection, never counts as a client's stall.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Protocol
 

@@ -5,8 +5,6 @@ without a penalty a client could flood indefinitely by reconnecting. One flood i
 may be mistakes, so they count only if they are frequent. Existing connections from the address are not affected. Pure.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.shared.token_bucket import TokenBucket

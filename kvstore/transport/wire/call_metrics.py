@@ -6,8 +6,6 @@ start time with `now`, so they never read the system clock. `now` is updated on 
 member's periodic timer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 

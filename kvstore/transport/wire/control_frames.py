@@ -5,8 +5,6 @@ connection also counts other cheap frames here, such as empty DATA frames. A cli
 disconnected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Chooses the connections to close when a member lacks memory. The functions change nothing. Pure."""
 
-from __future__ import annotations
-
 from kvstore.shared.memory_budget import MemoryBudget
 from kvstore.transport.wire.accounts import SMALL_BYTES, SOCKET_BYTES, Account, Accounts
 

@@ -1,8 +1,6 @@
 """HTTP/2 constants and encoding (RFC 9113) for both clients and servers: frames, literal header fields that do not use
 the HPACK table, and the error that closes a connection."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -5,8 +5,6 @@ A gRPC client with a deadline sends a different grpc-timeout with every RPC, so 
 uses only its static table and its Huffman code, and the tests compare the two decoders.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from hpack.exceptions import HPACKError

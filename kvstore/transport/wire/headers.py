@@ -5,8 +5,6 @@ blocks decode identically, so each decoded block (a `Head`) is cached, keyed by 
 table clears the cache. Reply headers never use the dynamic table, so they are constants.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """The limits of one client connection. The comments name the attack or failure that a limit guards against."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kvstore.shared.scheduler import STEP_ITEMS

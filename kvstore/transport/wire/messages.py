@@ -1,7 +1,5 @@
 """gRPC's framing of messages in a stream: one flag byte, four bytes of length, the message."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from typing import Final

@@ -1,7 +1,5 @@
 """The listening server: creates a protocol for each connection, and closes gracefully."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

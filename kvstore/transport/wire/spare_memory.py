@@ -1,7 +1,5 @@
 """Measures how much more memory a member's clients may use. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

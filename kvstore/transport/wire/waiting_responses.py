@@ -1,7 +1,5 @@
 """Makes large responses wait until there is memory to send them. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """Finds what needs the operator's attention although every part works: a backup that fails and a CA that expires."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

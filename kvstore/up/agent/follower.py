@@ -3,8 +3,6 @@
 Invariants: the status key confirms only what is on disk, and nothing is stored unless a member has just responded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -31,6 +29,8 @@ from kvstore.up.managed.state import HostState
 from kvstore.up.status import part_of
 from kvstore.up.unmanaged.unit_users import UnitUsers
 from kvstore.version import VERSION
+lazy from kvstore.hosts import joining
+lazy from kvstore.up.managed import enrollment
 
 MEMBER_PROBE_S, FAILING_PROBE_S, PROBE_S = 10.0, 60.0, 600.0
 """The seconds between two comparisons with the members' generations and clocks: on a member host, on a plain host with
@@ -209,9 +209,6 @@ class ManagedFollower(Follower):
         )
 
     async def _renew(self, state: HostState) -> HostState:
-        from kvstore.hosts import joining
-        from kvstore.up.managed import enrollment
-
         files = self._files
         applicant = enrollment.prepare(files, name=state.name, address=state.address, is_member=True)
         applicant = replace(applicant, has_member_data=bool(state.member) and files.has_member_data)

@@ -1,7 +1,5 @@
 """Turns the failures of the agent's jobs into the problem that `kvctl status` and `kvctl host list` show."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

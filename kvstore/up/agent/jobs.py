@@ -3,8 +3,6 @@
 Invariant: a change after the job's last read is never missed, because an interrupted watch counts as a change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ Invariants: each round starts from the files and the store, so the agent can be 
 loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -34,6 +32,8 @@ from kvstore.up.managed import address
 from kvstore.up.managed.state import HostState
 from kvstore.up.snapshots.schedule import Schedule
 from kvstore.up.status import part_of, query
+lazy from kvstore.up.agent.member_duties import MemberDuties
+lazy from kvstore.up.managed import join
 
 ROUND_S = 1.5
 """The mean seconds between the rounds of a host that is unmanaged, unhealthy or has work left. A new member needs
@@ -95,8 +95,6 @@ class Agent:
             if isinstance(host, Managed):
                 follower = ManagedFollower(files, certs, self.health, presence)
             if first.member:
-                from kvstore.up.agent.member_duties import MemberDuties
-
                 duties = asyncio.create_task(MemberDuties(files, first, self.health).run())
                 stack.push_async_callback(asyncio.wait, [duties])
                 stack.callback(duties.cancel)
@@ -220,8 +218,6 @@ class _Rounds:
     async def _join(self) -> None:
         """Repeats a join that has failed at the host's start."""
         if pending := layout.read_object(self._files.path, layout.PENDING_JOIN):
-            from kvstore.up.managed import join
-
             try:
                 state = await join.attempt(self._files, join.Join(**pending))
                 log.info("joined the cluster as %s", state.name)

@@ -4,8 +4,6 @@ Invariant: new settings restart one member at a time, and only while the cluster
 that cannot start with new settings gets its previous ones back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -26,6 +24,7 @@ from kvstore.up.decisions import MEMBER
 from kvstore.up.files import HostFiles
 from kvstore.up.managed import settings
 from kvstore.up.managed.state import HostState
+lazy from kvstore.hosts import vault
 
 RESTART_S = 60.0
 """The most seconds for which a restarting member keeps the others waiting."""
@@ -112,8 +111,6 @@ class MemberDuties:
         (fleet := await store.load(client)).managed()  # Deleting all keys must not turn the archive off.
         archive = {}
         if store.ARCHIVE_KEY in fleet.values:
-            from kvstore.hosts import vault
-
             archive = vault.archive(fleet, files.secret())
         if self._failed and self._failed[0] == archive:
             raise Unavailable(

@@ -4,8 +4,6 @@ The key is announced like an instance, so it gets the cheap renewals, and the lo
 It is never withdrawn, so that a restart does not make the host absent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Runs the agent in the Docker announcer's process. Invariant: the failure of one never ends the other."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ Invariants: a host follows only a quorum of its own cluster, never returns to a 
 installs CAs that would reject its own certificates.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds a host's address, and moves the host to a new one. Operations raise CertsError, HostsError and OSError."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -20,6 +18,8 @@ from kvstore.transport.tls.source_address import can_send
 from kvstore.up import layout
 from kvstore.up.files import HostFiles
 from kvstore.up.managed.state import HostState
+lazy from kvstore.hosts import founding, registrar
+lazy from kvstore.up.managed import enrollment
 
 if TYPE_CHECKING:
     from kvstore.certs.settings import Ports
@@ -86,9 +86,6 @@ def move(files: HostFiles, given: str) -> list[str]:
 def _move_member(files: HostFiles, state: HostState, address: str) -> dict[str, str]:
     """Returns the member's new settings. Its certificate is signed offline, because the cluster may have no quorum
     until the member is back. The member itself then updates its peer URL."""
-    from kvstore.hosts import founding, registrar
-    from kvstore.up.managed import enrollment
-
     require_own(address)
     if asyncio.run(_is_member_running(files, state)):
         # Two processes with one member ID could each vote, and so make the cluster lose acknowledged writes.

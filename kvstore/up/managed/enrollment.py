@@ -4,8 +4,6 @@ Invariants: the ID key is on disk before it is used, so an interrupted enrollmen
 keys are new, so an earlier copy of the directory has none of them. Operations raise CertsError, HostsError and OSError.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Mapping

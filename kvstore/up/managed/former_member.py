@@ -4,8 +4,6 @@ Invariant: only what a member host also has is deleted. The old data may contain
 backups may need a replaced secret or the operator's archive keys. Operations raise CertsError and OSError.
 """
 
-from __future__ import annotations
-
 from kvstore.shared.path_checks import exists
 from kvstore.up import layout
 from kvstore.up.files import HostFiles, is_log_set_aside

@@ -4,8 +4,6 @@ The cluster is set up through a private member, so it is never open, and has no 
 CA key is never written to a file. Every step can be repeated. Operations raise CertsError, HostsError and OSError.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping
 from dataclasses import replace

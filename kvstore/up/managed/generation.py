@@ -3,8 +3,6 @@
 Invariant: once a host has heard of a later generation, from a token or from a member, its old member never runs again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import replace

@@ -4,8 +4,6 @@ An empty host waits until it has joined. Any other host has something to serve, 
 quorum, so it tries once, and leaves further attempts to its agent. Operations raise CertsError, HostsError and OSError.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

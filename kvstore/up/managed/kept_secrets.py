@@ -3,8 +3,6 @@
 Operations raise OSError.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Lists the addresses at which a host can look for its cluster."""
 
-from __future__ import annotations
-
 import contextlib
 
 from google.protobuf.message import DecodeError
@@ -10,6 +8,7 @@ from kvstore.pb.etcdserverpb_pb2 import MemberListResponse
 from kvstore.up import layout
 from kvstore.up.files import HostFiles
 from kvstore.up.managed.state import HostState
+lazy from kvstore.hosts.registrar import read_copy
 
 
 def client_urls(files: HostFiles, state: HostState) -> set[str]:
@@ -20,7 +19,6 @@ def client_urls(files: HostFiles, state: HostState) -> set[str]:
     urls = {*files.endpoints(), *state.seeds}
     if not state.member:
         return urls
-    from kvstore.hosts.registrar import read_copy  # imported late, because a plain host does not need it
 
     # A host's record has the client port even if its member has not started yet.
     for host in read_copy(files.path / layout.RECORDS_COPY).hosts.values():

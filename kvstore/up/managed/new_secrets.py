@@ -5,8 +5,6 @@ has left. Each attempt creates its own secret, because any existing file may hav
 HostsError and OSError.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import secrets

@@ -4,8 +4,6 @@ Invariants: no data is deleted, a cluster is never recovered while one of its me
 recovery can be repeated. Operations raise CertsError, HostsError and OSError.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

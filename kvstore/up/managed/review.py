@@ -1,7 +1,5 @@
 """Lists what grants access to a cluster and survives a replacement of its secrets, for the operator to review."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.client import Client

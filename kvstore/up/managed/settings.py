@@ -5,13 +5,13 @@ HTTPS      acme_email, acme_directory, acme_cacert (PEM), acme_eab_kid, acme_eab
 archive    url, key (lines of keys, "none", or "" for cluster.secret), and variables for the member in upper case
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 
 from kvstore.up import layout
 from kvstore.up.files import HostFiles
+lazy from kvstore.hosts import vault
+lazy from kvstore.hosts.records import HostsError
 
 NONE = "none"
 EAB_KEY = "acme_eab_key"
@@ -21,8 +21,6 @@ log = logging.getLogger(__name__)
 
 def with_sealed_key(settings: Mapping[str, str], proxy_secret: str) -> dict[str, str]:
     """Returns the HTTPS settings with their EAB key encrypted, so that exports and backups do not disclose the key."""
-    from kvstore.hosts import vault  # imported late, to keep the agent small
-
     if not (key := settings.get(EAB_KEY)):
         return dict(settings)
     return {**settings, EAB_KEY: vault.sealed(proxy_secret, EAB_KEY, key.encode())[EAB_KEY].decode()}
@@ -40,9 +38,6 @@ def save(files: HostFiles, settings: Mapping[str, str]) -> None:
 
 
 def _save_eab_key(files: HostFiles, sealed_key: str) -> None:
-    from kvstore.hosts import vault
-    from kvstore.hosts.records import HostsError
-
     try:
         key = vault.unsealed(files.read(layout.PROXY_SECRET).strip(), EAB_KEY, sealed_key.encode())
     except HostsError:  # This must not keep the agent from renewing the host's certificates.

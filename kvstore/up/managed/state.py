@@ -1,7 +1,5 @@
 """The content of host.json, in which a managed host records who it is."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from kvstore.hosts.records import Cluster

@@ -1,7 +1,5 @@
 """Describes who may visit the sites. Pure."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

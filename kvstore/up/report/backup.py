@@ -1,7 +1,5 @@
 """Describes this host's latest hourly snapshot. Pure."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from kvstore.up.decisions import MEMBER

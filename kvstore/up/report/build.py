@@ -1,7 +1,5 @@
 """Assembles the report from the facts. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

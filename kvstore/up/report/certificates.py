@@ -1,7 +1,5 @@
 """Adds the state of its certificate to a site. Pure."""
 
-from __future__ import annotations
-
 from kvstore.catalog.instance import format_time
 from kvstore.catalog.routes import Route
 from kvstore.services.certificates.status import error_lines, is_in_use, status_of

@@ -1,7 +1,5 @@
 """Describes this host's parts, and the cluster's members and hosts. Pure."""
 
-from __future__ import annotations
-
 from kvstore.pb.etcdserverpb_pb2 import KvstoreMemberBehind
 from kvstore.up.decisions import ANNOUNCER, MEMBER
 from kvstore.up.report.entries import Entry, Problem

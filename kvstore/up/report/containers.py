@@ -1,7 +1,5 @@
 """Adds what this host's Docker announcer has found to the report. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvstore.catalog.routes import Route

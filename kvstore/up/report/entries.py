@@ -1,7 +1,5 @@
 """The rows of the report. Pure."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple

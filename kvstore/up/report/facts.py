@@ -1,7 +1,5 @@
 """The input of the report: what the supervisor and the store have said. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Describes the instances of a site or a service, and why some of them get no requests. Pure."""
 
-from __future__ import annotations
-
 from kvstore.catalog.candidates import Candidates, candidates
 from kvstore.catalog.condition import Condition, condition_of
 from kvstore.catalog.instance import NO_ADDRESS, Instance, State

@@ -1,7 +1,5 @@
 """Adds what this host's built-in proxy knows to the sites. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import chain
 

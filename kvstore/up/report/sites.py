@@ -1,7 +1,5 @@
 """Describes each route from what the store says about its instances. Pure."""
 
-from __future__ import annotations
-
 from kvstore.catalog.candidates import route_candidates
 from kvstore.catalog.instance import Instance
 from kvstore.catalog.routes import Route, RouteTable, claim_key

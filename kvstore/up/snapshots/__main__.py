@@ -6,8 +6,6 @@ The output is the NAME of the current snapshot, and the VERSION of the store tha
 the reason, and the exit status is 1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Lists the snapshots in their directory. Functions raise OSError."""
 
-from __future__ import annotations
-
 import os
 
 from kvstore.up.snapshots.retention import NAME, Saved

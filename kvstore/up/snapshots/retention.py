@@ -4,8 +4,6 @@ Invariants: the latest snapshot is deleted only after its successor is complete,
 that the member needs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from datetime import UTC, datetime

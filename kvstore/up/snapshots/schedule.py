@@ -1,7 +1,5 @@
 """The agent's task that has a snapshot saved every hour, and remembers the result for `kvctl status`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

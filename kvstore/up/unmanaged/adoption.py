@@ -4,8 +4,6 @@ Invariant: the key file is deleted only once the store has the key and this host
 repeated. Operations raise CertsError, ClientError, HostsError and OSError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -3,8 +3,6 @@
 Operations raise CertsError and OSError.
 """
 
-from __future__ import annotations
-
 import socket
 from datetime import timedelta
 from urllib.parse import urlsplit

@@ -3,8 +3,6 @@
 Operations raise CertsError, HostsError and OSError.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvstore.certs import settings

@@ -4,8 +4,6 @@ The cluster is not open before that, because the member accepts only the client 
 If the operator has prepared certs/ and also given an address, the cluster is then adopted. Every step can be repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Prepares the start of a host that runs with the files in certs/. Operations raise CertsError and OSError."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from urllib.parse import urlsplit
 

@@ -4,8 +4,6 @@ The certificates of the host's parts do not fit: that of the proxy can read and 
 announcer can change routes. Every step can be repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil
@@ -21,6 +19,9 @@ from kvstore.up import layout
 from kvstore.up.files import HostFiles
 from kvstore.up.kinds import ROOT_USER, Unmanaged, identify
 from kvstore.up.unit_identities import UNIT_USERS
+lazy from kvstore.certs.cluster import create_clients
+lazy from kvstore.certs.directory import Directory
+lazy from kvstore.up.unmanaged.certificates import VALIDITY
 
 log = logging.getLogger(__name__)
 
@@ -93,9 +94,4 @@ async def _add_user(client: Client, user: str, preset: str) -> None:
 
 
 def _issue(path: Path, names: list[str]) -> None:
-    # The agent stays in memory, and rarely needs the cryptography library.
-    from kvstore.certs.cluster import create_clients
-    from kvstore.certs.directory import Directory
-    from kvstore.up.unmanaged.certificates import VALIDITY
-
     create_clients(Directory(path / layout.CERTS), names, VALIDITY)

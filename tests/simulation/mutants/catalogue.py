@@ -62,7 +62,9 @@ _BY_FILE = {
     "unit/state/test_watch_hub.py": {
         "pass_overtaken_by_one_revision": "a_compaction_during_a_catch_up_cancels_the_watcher_or_loses_no_event"
     },
-    "unit/test_quorum.py": {"restart_without_a_quorum_check": "new_settings_restart_only_a_spare_member"},
+    "unit/shared/test_quorum.py": {
+        "restart_without_a_quorum_check": "new_settings_restart_only_a_spare_member"
+    },
     "integration/kvctl/test_system_keys.py": {
         "system_keys_followed": "a_migration_follows_system_keys_only_with_the_flag"
     },

@@ -1,7 +1,5 @@
 """Takes seeded walks over an operator's actions on real hosts, and checks the cluster after each step. Needs root."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import subprocess

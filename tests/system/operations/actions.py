@@ -3,8 +3,6 @@
 An action checks the effects that only it can see. walk.py then compares the whole cluster with the model.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

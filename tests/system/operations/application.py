@@ -1,7 +1,5 @@
 """An application that writes keys throughout a walk, and a site whose visitors come through the proxies."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import http.server

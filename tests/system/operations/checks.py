@@ -8,8 +8,6 @@
 The first two must hold at every moment. The others must hold once the cluster has had time to react.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """The hosts and the application of a walk, and what an operator can do with them and observe of them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """The hosts of a walk, and the transcript of what happens to them. The caller must be in its own namespaces."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """What the guides promise about a cluster after a sequence of steps. Hosts are identified by their numbers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 Hosts = frozenset[int]

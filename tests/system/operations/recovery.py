@@ -1,7 +1,5 @@
 """The commands of the steps that recover a cluster, from recovery.md, disaster-recovery.md and SECURITY.md."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 

@@ -4,8 +4,6 @@ A rule yields every variant of one action that is possible in a state. The choic
 model, never on what the hosts do, so a seed always gives the same steps.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable, Iterable, Iterator

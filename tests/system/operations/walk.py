@@ -1,7 +1,5 @@
 """Runs one walk. __main__.py starts this module in new namespaces, so all hosts end with it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """kvstore/transport/tls/acceptor.py and stream.py: which clients are accepted, over loopback with real handshakes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

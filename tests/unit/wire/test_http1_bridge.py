@@ -1,7 +1,5 @@
 """kvstore/transport/wire/http1_bridge.py: plain HTTP requests over HTTP/2. Section numbers are RFC 9113's."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """The flags that select a state in an archive, shared by `snapshot restore` and the `archive` commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -11,9 +9,10 @@ from kvstore.catalog.instance import format_time
 from kvstore.cli.failures import bad_arguments
 from kvstore.cli.options import MOMENT, all_of, flag
 lazy from kvstore.backup import archive as archives
+lazy from kvstore.backup.point_in_time import Moment, Position
 
 if TYPE_CHECKING:
-    from kvstore.backup.point_in_time import Moment, ResolvedTarget
+    from kvstore.backup.point_in_time import ResolvedTarget
 
 history_flag = flag(
     "--history ID", "The history to use if the archive has several; a unique prefix is enough."
@@ -71,8 +70,6 @@ def open_archive(url: str, history: str, key_files: Sequence[str] = ()) -> archi
 
 def target(url: str, flags: dict[str, Any]) -> Moment:
     """Removes the values of `target_flags` from `flags`, and returns the state that they select."""
-    from kvstore.backup.point_in_time import Moment, Position
-
     at_ms, revision, before_revision, position, history, key_files = map(flags.pop, TARGET_FLAGS)
     if sum(value is not None for value in (at_ms, revision, before_revision, position)) > 1:
         raise bad_arguments("--at, --revision, --before-revision and --position are mutually exclusive")

@@ -1,12 +1,11 @@
 """kvctl discard-history, which completes the only kind of repair that loses data
 (member/replication/repair.py)."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import Command, Settings, flag, takes
+lazy from kvstore.backup import corrupt_history
 
 
 @click.command(
@@ -21,7 +20,6 @@ def discard_history(settings: Settings, data_dir: str) -> None:
     watches of earlier revisions fail as after a compaction. If only the audit log is corrupt, only it is discarded."""
     if not data_dir:
         raise bad_arguments("--data-dir is required")
-    from kvstore.backup import corrupt_history
 
     try:
         corrupt_history.discard(data_dir)

@@ -1,7 +1,5 @@
 """kvctl check perf, check datascale, check guarantees: test the cluster under load."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os
@@ -36,6 +34,7 @@ from kvstore.cli.process import as_bytes
 from kvstore.cli.progress import progress
 from kvstore.cli.run import with_client
 from kvstore.client.endpoints import parse_endpoints
+lazy from kvstore.cli.commands.check.guarantees import GuaranteeCheck
 lazy from kvstore.client import requests
 lazy from kvstore.client.rpc import methods
 lazy from kvstore.pb import etcdserverpb_pb2 as pb
@@ -101,8 +100,6 @@ def guarantees(settings: Settings, /, duration_s: float, rate: int, prefix: str,
 
     Prints the shortest history that shows a violation. Works with any store that has etcd's v3 API. Other clients may
     use the cluster during the check, which keeps at most about 200 keys at a time."""
-    from kvstore.cli.commands.check.guarantees import GuaranteeCheck
-
     run = GuaranteeCheck(settings, duration_s, rate, prefix_of(prefix), compact)
     if not with_client(settings, run.perform):
         raise CommandFailed(None, ERROR)

@@ -1,7 +1,5 @@
 """kvctl check guarantees: tests whether the cluster provides the guarantees of etcd's API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The load that `kvctl check` generates, and its measurements."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

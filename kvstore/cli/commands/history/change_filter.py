@@ -1,7 +1,5 @@
 """Formats the author of a change, and matches authors against the --user and --address filters of `kvctl log`."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import re

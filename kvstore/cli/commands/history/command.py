@@ -1,9 +1,8 @@
 """kvctl history and log: who changed which key, when and how."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+lazy import asyncio
 
 import click
 
@@ -209,8 +208,6 @@ async def _follow(
     show: Callable[[Sequence[changes_pb.Change]], None],
 ) -> None:
     """Shows each change after `scope.revision` once, in order, until a watch or a request fails."""
-    import asyncio
-
     search_lock, min_revision = asyncio.Lock(), request.min_revision
 
     async def watch_range(key: bytes, range_end: bytes) -> None:

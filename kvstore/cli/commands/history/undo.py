@@ -1,9 +1,6 @@
 """kvctl diff and undo: compare two states, and revert the changes of some revisions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import click
 
@@ -18,9 +15,8 @@ from kvstore.cli.revision_list import format_revisions, parse_revisions
 from kvstore.cli.run import explain, with_client
 from kvstore.cli.system_keys import FLAG, SystemKeys, include_flag
 from kvstore.cli.text import shown
-
-if TYPE_CHECKING:
-    from kvstore.backup.guarded_writes import Change
+lazy from kvstore.backup.guarded_writes import TOO_LARGE, Change, Leases, Outcome, denied_keys, write
+lazy from kvstore.cli.signals import stopping
 
 prefix_option = flag(
     "--prefix", "Only keys that start with this.  [default: all keys that the user may read]"
@@ -152,8 +148,6 @@ async def _plan(
     overwrite: bool,
 ) -> list[Change]:
     """Returns the writes that revert the revisions. Raises CommandFailed for a conflict that no flag resolves."""
-    from kvstore.backup.guarded_writes import Change, Leases, denied_keys
-
     scope = await readable_scope(client, prefix)
     by_key = await changed_keys(client, scope, revisions, max(scope.revision, revisions[-1][-1]))
     prefix_flag = f" --prefix {review.shell_word(prefix)}" if prefix else ""
@@ -200,9 +194,6 @@ async def _plan(
 
 async def _write_back(client: aio.Client, settings: Settings, changes: Sequence[Change]) -> None:
     """Writes the changes. If some are not written, raises CommandFailed, which says how many keys were written."""
-    from kvstore.backup.guarded_writes import TOO_LARGE, Outcome, write
-    from kvstore.cli.signals import stopping
-
     outcome, problem = Outcome(), "interrupted"
     # A signal takes effect between transactions, so that the report is exact.
     async with stopping() as stop:

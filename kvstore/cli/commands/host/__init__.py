@@ -1,7 +1,5 @@
 """kvctl host: manage the hosts of a secure cluster."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore.cli.commands.host.adopt import adopt

@@ -1,7 +1,5 @@
 """kvctl host settings: shows and changes the settings that all hosts of a managed cluster follow."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -26,6 +24,9 @@ from kvstore.up.decisions import MEMBER
 from kvstore.up.files import HostFiles
 from kvstore.up.flags import RETENTION, archive_location, read_certificates, read_keys
 from kvstore.up.managed.settings import EAB_KEY, NONE, with_sealed_key
+lazy from kvstore.hosts import store, vault
+lazy from kvstore.member.archive.storage_check import storage_problem
+lazy from kvstore.member.settings.values import redacted
 
 
 @click.command("settings", cls=Command, example="host settings --archive s3://backups/kvstore")
@@ -74,9 +75,6 @@ def settings(connection: Settings, /, path: str, **options: Any) -> None:
 
 async def _apply(files: HostFiles, options: Mapping[str, str], timeout_s: float) -> dict[str, str]:
     """Validates all changes, stores them, and returns the settings without their secrets."""
-    from kvstore.hosts import store, vault
-    from kvstore.member.settings.values import redacted
-
     async with aio.Client(
         files.endpoints(), certs_dir=files.identity("admin"), timeout_s=timeout_s
     ) as client:
@@ -106,8 +104,6 @@ async def _apply(files: HostFiles, options: Mapping[str, str], timeout_s: float)
 
 def _try_storage(files: HostFiles, archive: Mapping[str, str]) -> None:
     """Raises CommandFailed unless this host can write to the archive."""
-    from kvstore.member.archive.storage_check import storage_problem
-
     inherited = dict(os.environ)
     with contextlib.suppress(OSError, KeyError):  # Credentials can also be in the environment of `kvctl up`.
         inherited = status.query(str(files.path))["flags"]["variables"]

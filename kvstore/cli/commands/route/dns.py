@@ -1,7 +1,5 @@
 """kvctl route dns: runs a DNS server for the ready instances."""
 
-from __future__ import annotations
-
 import random
 
 import click
@@ -16,6 +14,10 @@ from kvstore.cli.commands.route.shared import (
 )
 from kvstore.cli.options import Parsed, Settings, flag, setting
 from kvstore.shared.durations import in_whole_units
+lazy from kvstore.services.routing.dns_directory import DirectoryZone
+lazy from kvstore.services.routing.dns_server import DnsServer
+lazy from kvstore.services.routing.route_pools import RoutePools
+lazy from kvstore.services.routing.setting_warnings import NO_ROUTE_OPTIONS, SettingWarnings
 
 
 def _ttl_s(text: str) -> int:
@@ -48,11 +50,6 @@ async def dns(
     While the store is unavailable, it answers with the last known instances. --listen 0.0.0.0:PORT listens on
     every IPv4 address of the host, and [::]:PORT on every IPv6 address as well.
     """
-    from kvstore.services.routing.dns_directory import DirectoryZone
-    from kvstore.services.routing.dns_server import DnsServer
-    from kvstore.services.routing.route_pools import RoutePools
-    from kvstore.services.routing.setting_warnings import NO_ROUTE_OPTIONS, SettingWarnings
-
     host, port = listen_address("--listen", listen)
     try:
         dns_zone = DirectoryZone(zone, service, ttl_s=ttl, random=random.Random())

@@ -1,7 +1,5 @@
 """kvctl route haproxy: updates a running HAProxy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click
@@ -15,6 +13,10 @@ from kvstore.cli.commands.route.shared import (
     zone_option,
 )
 from kvstore.cli.options import DURATION, Settings, duration, flag, setting
+lazy from kvstore.services.routing.haproxy.backend import BackendUpdater
+lazy from kvstore.services.routing.haproxy.plan import DEFAULT_SLOTS
+lazy from kvstore.services.routing.haproxy.pool import PoolUpdater
+lazy from kvstore.services.routing.host_names import with_ip_addresses
 
 
 @route_command(
@@ -47,11 +49,6 @@ from kvstore.cli.options import DURATION, Settings, duration, flag, setting
 @setting("--slots PREFIX", str, "kv", "Use the slots of `server-template PREFIX` before adding servers.")
 async def haproxy(settings: Settings, /, service: str, zone: str, keep_empty: float, **options: Any) -> int:
     """Update the servers of a running HAProxy (2.4 or later) through its stats socket, without a reload."""
-    from kvstore.services.routing.haproxy.backend import BackendUpdater
-    from kvstore.services.routing.haproxy.plan import DEFAULT_SLOTS
-    from kvstore.services.routing.haproxy.pool import PoolUpdater
-    from kvstore.services.routing.host_names import with_ip_addresses
-
     if not service:
         if options.pop("backend") or options.pop("slots") != DEFAULT_SLOTS:
             raise click.UsageError(

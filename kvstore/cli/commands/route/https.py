@@ -1,7 +1,5 @@
 """The flags of `kvctl route builtin` that concern HTTPS and its saved state."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re
@@ -14,11 +12,14 @@ import click
 from kvstore.cli.commands.route.shared import refuse
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import all_of, flag
+lazy from kvstore.services.certificates import secret
+lazy from kvstore.services.certificates.secret import create_secret, read_secret
+lazy from kvstore.services.certificates.worker_process import AuthoritySettings
+lazy from kvstore.services.proxy.startup.config import HttpsConfig
 
 if TYPE_CHECKING:
     from kvstore.services.certificates.secret import Secret
-    from kvstore.services.certificates.worker_process import AuthoritySettings
-    from kvstore.services.proxy.startup.config import HttpsConfig, Ports
+    from kvstore.services.proxy.startup.config import Ports
 
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 SECRET_NAME = "proxy.secret"
@@ -88,8 +89,6 @@ def state_directory(options: Mapping[str, Any]) -> Path | None:
 
 def authority_settings(options: Mapping[str, Any]) -> AuthoritySettings | None:
     """Returns the CA that the flags name, or None without --acme-email. Raises click.UsageError and CommandFailed."""
-    from kvstore.services.certificates.worker_process import AuthoritySettings
-
     email, url, ca_file = options["acme_email"], options["acme_directory"], options["acme_cacert"]
     key_id, key_file = options["acme_eab_kid"], options["acme_eab_key_file"]
     if bool(key_id) != bool(key_file):
@@ -118,8 +117,6 @@ def authority_settings(options: Mapping[str, Any]) -> AuthoritySettings | None:
 
 def read_eab_key(path: str) -> str:
     """Returns the HMAC key in a file as unpadded base64url. Raises click.BadParameter."""
-    from kvstore.services.certificates import secret
-
     try:
         return secret.read_eab_key(path)
     except ValueError as error:
@@ -128,8 +125,6 @@ def read_eab_key(path: str) -> str:
 
 def https_config(options: Mapping[str, Any], ports: Ports, state_dir: Path | None) -> HttpsConfig:
     """Returns the settings of a proxy with --listen-https. Raises click.UsageError and CommandFailed."""
-    from kvstore.services.proxy.startup.config import HttpsConfig
-
     authority = authority_settings(options)
     if authority is not None and options["service"]:
         raise click.UsageError("--acme-email obtains certificates for routes, which --service ignores")
@@ -137,8 +132,6 @@ def https_config(options: Mapping[str, Any], ports: Ports, state_dir: Path | Non
 
 
 def _secret(path: str, state_dir: Path | None) -> Secret:
-    from kvstore.services.certificates.secret import create_secret, read_secret
-
     try:
         if not path:
             if state_dir is None:

@@ -1,9 +1,8 @@
 """kvctl route traefik: writes the keys that Traefik's etcd provider reads."""
 
-from __future__ import annotations
-
 from kvstore.cli.commands.route.shared import keep_empty_option, refuse, route_command, run_updater
 from kvstore.cli.options import Settings, flag
+lazy from kvstore.services.routing.traefik import TraefikUpdater
 
 
 @route_command(
@@ -26,8 +25,6 @@ async def traefik(settings: Settings, /, keep_empty: float, entrypoints: tuple[s
 
     Several copies may run. One of them writes, and another takes over when it exits.
     """
-    from kvstore.services.routing.traefik import TraefikUpdater
-
     if "" in entrypoints:
         refuse("--entrypoint", "the name is empty; expected the name of an entry point, such as web")
     updater = TraefikUpdater(entrypoints)

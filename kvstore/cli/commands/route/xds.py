@@ -1,7 +1,5 @@
 """kvctl route xds: runs a control plane for Envoy and gRPC clients."""
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +18,11 @@ from kvstore.cli.commands.route.shared import (
 )
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Settings, flag, switch
+lazy from kvstore.services.routing.host_names import with_ip_addresses
+lazy from kvstore.services.routing.route_pools import RoutePools
+lazy from kvstore.services.routing.setting_warnings import NO_ROUTE_OPTIONS, Setting, SettingWarnings
+lazy from kvstore.services.routing.xds.resources import parse_listener
+lazy from kvstore.services.routing.xds.server import Tls, XdsServer
 
 if TYPE_CHECKING:
     from kvstore.services.routing.xds.resources import EnvoyListener
@@ -69,10 +72,6 @@ async def xds(settings: Settings, /, **options: Any) -> int:
         from kvstore.services.routing.xds.catalogue import Catalogue
     except ImportError:
         raise CommandFailed(MISSING) from None
-    from kvstore.services.routing.host_names import with_ip_addresses
-    from kvstore.services.routing.route_pools import RoutePools
-    from kvstore.services.routing.setting_warnings import NO_ROUTE_OPTIONS, Setting, SettingWarnings
-    from kvstore.services.routing.xds.server import Tls, XdsServer
 
     names = options["service"]
     catalogue = Catalogue(names, _listeners(options, names), prefers_zone=options["prefer_zone"])
@@ -110,8 +109,6 @@ async def xds(settings: Settings, /, **options: Any) -> int:
 
 
 def _listeners(options: dict[str, Any], services: list[str]) -> list[EnvoyListener]:
-    from kvstore.services.routing.xds.resources import parse_listener
-
     by_address: dict[str, EnvoyListener] = {}
     for text in options["listeners"]:
         try:

@@ -1,7 +1,5 @@
 """kvctl route xds-bootstrap: prints the bootstrap file with which Envoy or a gRPC client finds `kvctl route xds`."""
 
-from __future__ import annotations
-
 import json
 import socket
 from typing import Any
@@ -11,6 +9,7 @@ import click
 from kvstore.catalog.instance import InvalidInstance, split_address
 from kvstore.cli.commands.route.shared import check_key_pair
 from kvstore.cli.options import Command, Settings, flag, switch
+lazy from kvstore.services.routing.xds import bootstrap
 
 
 def _check_addresses(_: click.Context, __: click.Parameter, value: Any) -> Any:
@@ -53,8 +52,6 @@ Examples:
 @click.pass_obj
 def xds_bootstrap(settings: Settings, /, client: str, **options: Any) -> int:
     """Print the bootstrap file with which Envoy or gRPC clients find `kvctl route xds`."""
-    from kvstore.services.routing.xds import bootstrap
-
     check_key_pair(options, "cert_file", "key_file")
     if options["cert_file"] and not options["ca_file"]:
         raise click.UsageError("--cert-file is for TLS: it needs --ca-file")

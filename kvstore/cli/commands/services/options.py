@@ -1,7 +1,5 @@
 """The arguments and options that the subcommands of `kvctl services` share."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore.catalog.instance import ROOT, InvalidInstance, prefix

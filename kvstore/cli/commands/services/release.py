@@ -1,7 +1,5 @@
 """kvctl services release: releases a route, or moves it to another service."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

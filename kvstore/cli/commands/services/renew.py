@@ -1,7 +1,5 @@
 """kvctl services renew: asks the proxies for a new certificate, and waits for the outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

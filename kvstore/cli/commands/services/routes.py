@@ -3,8 +3,6 @@
 A *claim* is a key with which a service asks for a route. The service with the oldest claim owns the route.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time
@@ -13,6 +11,8 @@ from dataclasses import asdict, replace
 from typing import Any
 
 import click
+lazy from rich.table import Column, Table
+lazy from rich.text import Text
 
 from kvstore import client as aio
 from kvstore.catalog.candidates import route_candidates
@@ -69,8 +69,6 @@ def routes(settings: Settings) -> None:
     if form == "json":
         click.echo(json.dumps(route_records))
         return
-    from rich.table import Column, Table
-    from rich.text import Text
 
     table = Table(*(Column(name, overflow="fold") for name in ("route", "service", "ready", "competing")))
     has_shares = any(record["shares"] and record["service"] in split_services for record in route_records)

@@ -1,7 +1,5 @@
 """The command lines of kvctl status and kvctl console."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -16,6 +14,8 @@ from kvstore.cli.commands.status import sources, text
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Command, Settings, flag
 from kvstore.cli.signals import stopping, until_any
+lazy from kvstore.cli.commands.status.console_server import ConsoleServer
+lazy from kvstore.cli.commands.status.forwarding import Forwarder
 
 STATUS_EXAMPLES = """\b
 Examples:
@@ -67,9 +67,6 @@ def console(settings: Settings, port: int, path: str) -> None:
     The browser acts with this command's client certificate, and also sees the report of `kvctl status`. The command
     exits on Ctrl-C, or when no browser has used it for five minutes.
     """
-    from kvstore.cli.commands.status.console_server import ConsoleServer
-    from kvstore.cli.commands.status.forwarding import Forwarder
-
     settings, directory = _locate(settings, path)
     try:
         listener = socket.create_server(("127.0.0.1", port))

@@ -4,8 +4,6 @@ A session has two secrets: a path prefix, and a cookie for that path. A cookie a
 other ports of localhost. A path alone would be disclosed by the address bar and the browser's history.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets

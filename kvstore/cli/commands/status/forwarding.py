@@ -1,7 +1,5 @@
 """Forwards the requests and WebSockets of `kvctl console` to a member, with kvctl's client certificate."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ replicated. A change is acknowledged once this member has applied it, and a read
 have been applied in between.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 from collections.abc import Callable

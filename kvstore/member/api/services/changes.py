@@ -4,8 +4,6 @@ The audit log is stored in chunks (`piece`), and is searched from the newest cha
 pair of a revision and a sub-revision, which numbers the changes within that revision.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """kvstore.v1.Overview/Clients: reports each client's usage of this member, for `kvctl top`."""
 
-from __future__ import annotations
-
 from kvstore.member.api.context import Context
 from kvstore.pb.overview_pb2 import ClientsRequest, ClientsResponse, ClientUsage
 from kvstore.rpc import Methods, UnaryCall

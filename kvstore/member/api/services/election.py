@@ -1,7 +1,5 @@
 """v3electionpb.Election: the first caller in the queue (lock_queue.py) is the leader, and its key holds its value."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """grpc.health.v1.Health: reports that the process is serving. For cluster health, see /health and Status."""
 
-from __future__ import annotations
-
 from kvstore.member.api.guard import decoded
 from kvstore.member.api.server_stream import ServerStream
 from kvstore.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse

@@ -8,8 +8,6 @@ Hints are not stored, nothing waits for them, and a slow or disconnected router 
 traffic even before a quorum has logged its announcement. If the announcement is never committed, routers drop the hint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ The leader acknowledges a renewal only after a read index has confirmed its lead
 another was elected must not extend a lease (etcd issue 15247). Other members forward renewals to the leader.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from functools import partial

@@ -13,8 +13,6 @@ state is safe here, because older keys can only disappear. A lock is lost when i
 act after losing the lock compares the key's create revision in its own transactions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore import errors

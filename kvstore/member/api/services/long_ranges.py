@@ -4,8 +4,6 @@ The scan evaluates compares in advance (state/apply/compares.py) and detects lar
 fit into memory is rejected, because it would crash every member when applied, and again after each restart.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore import errors

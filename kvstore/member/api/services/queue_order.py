@@ -7,8 +7,6 @@ compactions and snapshots need not invalidate the cache. The queue is scanned ag
 are gone, so each key is scanned about once.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from weakref import WeakValueDictionary
 

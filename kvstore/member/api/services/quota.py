@@ -1,7 +1,5 @@
 """kvstore.v1.Quota: Set, Get, List, Remove. Reads are linearizable."""
 
-from __future__ import annotations
-
 from kvstore import errors
 from kvstore.member.api.context import Context, Reply
 from kvstore.member.api.writes import Prepared

@@ -12,8 +12,6 @@ Chunks are in key order and unfiltered. A request with another order or a filter
 sent as one chunk; etcd rejects most such requests.
 """
 
-from __future__ import annotations
-
 from kvstore import errors
 from kvstore.member.api.context import Context
 from kvstore.member.api.server_stream import ServerStream

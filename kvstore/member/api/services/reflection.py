@@ -4,12 +4,11 @@ It exposes the proto files of the services and their imports, and nothing else f
 data, so like the health service it needs no authentication.
 """
 
-from __future__ import annotations
-
 import contextlib
 from functools import cached_property, partial
 
 from google.protobuf.descriptor import FileDescriptor
+lazy from google.protobuf import descriptor_pb2
 
 from kvstore.member.api.server_stream import ServerStream
 from kvstore.pb import reflection_v1alpha_pb2
@@ -88,8 +87,6 @@ class ReflectionService:
 
     def _add_file(self, reply: ServerReflectionResponse, name: str, not_found_text: str) -> None:
         """Adds the file and its imports, each once, the requested file first."""
-        from google.protobuf import descriptor_pb2  # takes half a MiB, so it is loaded only here
-
         file = self._exposed_files.get(name)
         if file is None:
             _set_error(reply, Status.NOT_FOUND, not_found_text)

@@ -4,8 +4,6 @@ A snapshot contains everything that this member had applied when it was requeste
 through a spool file, so a slow client makes that file grow but does not keep a database transaction open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Coroutine

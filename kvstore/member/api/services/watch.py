@@ -8,8 +8,6 @@ are in one response, unless the client allows fragments. Memory for slow clients
 hub stops sending, and reads history again when the client has caught up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from time import perf_counter

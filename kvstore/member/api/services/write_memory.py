@@ -6,8 +6,6 @@ restart. The member that receives a write therefore rejects it if it alone would
 long_ranges.py checks deletions.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore import errors

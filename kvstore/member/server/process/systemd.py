@@ -1,7 +1,5 @@
 """Notifies the service manager that started this member, if there is one (sd_notify(3))."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

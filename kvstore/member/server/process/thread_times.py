@@ -1,7 +1,5 @@
 """Reads the operating system's scheduler statistics for the event loop's thread."""
 
-from __future__ import annotations
-
 import time
 
 

@@ -4,8 +4,6 @@ Such a member either founds a new cluster with others or joins a running one. No
 compare the flags, the log and the responses of other members, and raise MemberFailed if these contradict each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time
@@ -28,6 +26,7 @@ from kvstore.pb.internal_pb2 import ConfigContext, MemberRecord, PeerHello, Peer
 from kvstore.shared.backoff import Backoff
 from raft import ConfState, EntryKind
 from raft.membership import EMPTY_CONF, decode, initial
+lazy from kvstore.member.server.startup.discovery_bootstrap import discover_members
 
 if TYPE_CHECKING:
     from kvstore.transport.tls.dialing import Dialing
@@ -40,9 +39,6 @@ async def find_members(config: Config) -> Config:
     """Returns the configuration with the initial cluster, from a discovery service or DNS if the flags request that.
     Raises ConfigError."""
     if config.discovery is not None and not config.initial_cluster_text:
-        # Imported late, because it loads the client, which is otherwise not needed.
-        from kvstore.member.server.startup.discovery_bootstrap import discover_members
-
         return await discover_members(config, config.discovery)
     return resolve_members(config)
 

@@ -1,7 +1,5 @@
 """Opens a member's data directory. If it contains etcd's files, kvstore keeps its files in a subdirectory."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable
@@ -13,6 +11,7 @@ from kvstore.member.settings.config import Config
 from kvstore.member.settings.data_dir import DataDir, DataDirError, acquire, link_log
 from kvstore.member.wal.disk import RealDisk
 from kvstore.member.wal.log import Wal
+lazy from kvstore.member.archive.volumes import require_volume
 
 
 class Predecessor(Protocol):
@@ -46,8 +45,6 @@ def open_directory(config: Config, take_over: TakeOver) -> tuple[DataDir, Predec
 
 def require_log_volume(wal_dir: str) -> None:
     """Raises DataDirError if the member of kvstore-up.service would create `wal_dir` under a missing volume."""
-    from kvstore.member.archive.volumes import require_volume
-
     try:
         require_volume(wal_dir)
     except OSError as error:

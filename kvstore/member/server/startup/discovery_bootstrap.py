@@ -4,13 +4,13 @@ The operator stores the cluster's size (N) under a unique token. Each member reg
 registrations. The first N members to register form the cluster, and later members are rejected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
 from dataclasses import dataclass, replace
 from typing import Any
+
+lazy import aiohttp
 
 from kvstore import log
 from kvstore.client import Client, ClientError, Tls
@@ -18,6 +18,7 @@ from kvstore.member.settings import initial_cluster
 from kvstore.member.settings.config import Config, ConfigError
 from kvstore.member.settings.discovery import DiscoverySettings
 from kvstore.shared.backoff import Backoff
+lazy from kvstore.transport.tls.verification import https_context
 
 PREFIX = "/_etcd/registry"  # the prefix of the v3 protocol's keys
 RETRY_S = (1.0, 30.0)  # the initial and maximum backoff for a service that does not respond
@@ -146,10 +147,6 @@ class HttpRegistry:
     """Accesses a token's registrations with etcd's v2 discovery protocol, as served by etcd 3.5 with --enable-v2."""
 
     def __init__(self, settings: DiscoverySettings) -> None:
-        import aiohttp
-
-        from kvstore.transport.tls.verification import https_context
-
         self._url, self._proxy, self._index = settings.url, settings.proxy or None, 0
         self.how_to_create = f"curl -X PUT {settings.url}/_config/size -d value=NUMBER_OF_MEMBERS"
         self.errors: tuple[type[Exception], ...] = (aiohttp.ClientError, TimeoutError, ValueError)

@@ -1,7 +1,5 @@
 """--discovery-srv: reads the members of a new cluster from a domain's SRV records instead of --initial-cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """Speeds up the first election after a takeover from etcd, when all members start at about the same time."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.member.peers.transport import PeerTransport

@@ -1,7 +1,5 @@
 """Runs the child processes and peer connections with which replication/repair.py replaces a corrupt database."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

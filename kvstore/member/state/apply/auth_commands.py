@@ -8,8 +8,6 @@ The rules and errors are etcd's (auth/store.go), with three differences: empty r
 permission types cannot be granted, and granting the same range twice results in one permission.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import Callable

@@ -5,8 +5,6 @@ ignore_value for a missing key, the revision of a range) are checked when the co
 txn.py.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

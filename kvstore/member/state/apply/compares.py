@@ -6,8 +6,6 @@ in internal.proto) records the key up to which the comparison was true, and the 
 transaction is applied, members recheck only the keys that have changed since. The result is the same without a mark.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterable
 from itertools import repeat

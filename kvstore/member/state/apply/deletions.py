@@ -7,8 +7,6 @@ does this before the deletion is in the log (replication/large_deletions.py). Pr
 the result: apply() does any remaining work in steps, while other writes wait. Pure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 

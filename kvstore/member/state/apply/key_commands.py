@@ -1,7 +1,5 @@
 """Applies the commands on keys: put, delete and compaction. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore import errors

@@ -1,8 +1,6 @@
 """Applies the commands that change the names, URLs and versions of members. Membership itself is changed by
 configuration entries (StateMachine.apply_config)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore import errors

@@ -6,8 +6,6 @@ For any further value, the response only records a position in the history; such
 The responding member reads those values afterwards, within its memory budget for responses (api/long_calls.py).
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ There are two executors. The fast path (_run_plain) runs a transaction on single
 protobuf. The general executor is a job, and may take several scheduler steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

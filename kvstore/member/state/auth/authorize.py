@@ -5,8 +5,6 @@ when they are applied. Requests without a rule are for root only, so that a miss
 Transactions are checked in both branches and at every depth (CVE-2026-33343), whichever branch will run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ stays valid until that user is recreated or gets a new password, or until authen
 user never invalidates the tokens of another.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from collections.abc import Iterable

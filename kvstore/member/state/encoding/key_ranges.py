@@ -4,8 +4,6 @@ A range is [start, end), and is unbounded if `end` is None. Overlapping and adja
 permissions together can allow a request.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Iterable
 from typing import NamedTuple

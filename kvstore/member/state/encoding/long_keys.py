@@ -13,8 +13,6 @@ level below it. No root or branch has an empty level. Entries that no root leads
 conversion is unfinished (storage/long_key_writes.py), and are not part of the state.
 """
 
-from __future__ import annotations
-
 from zlib_ng.zlib_ng import crc32
 
 from kvstore.member.state.encoding.checksums import FEATURE_VERSION_KEY, Damaged

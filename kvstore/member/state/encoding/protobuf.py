@@ -9,8 +9,6 @@ A "plain" request is one that these decoders support. The decoders read length p
 first byte is above 0x7F, they add the second byte shifted by 7 bits and subtract the continuation bit (0x80).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 _CACHED_VARINT_COUNT: Final = 0x1000

@@ -25,8 +25,6 @@ format 3, an empty bucket means that the records are in a separate table (long_k
     bucket := (length u32 | record) *
 """
 
-from __future__ import annotations
-
 import struct
 
 TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import

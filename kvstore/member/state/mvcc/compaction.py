@@ -11,8 +11,6 @@ resumes at the start of the revision that it had reached. CompactionRate limits 
 writes. Pure.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Final
 

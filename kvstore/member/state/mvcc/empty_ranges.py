@@ -6,8 +6,6 @@ its prefix would visit all of them.
 Invariant: no key has existed in a remembered range at any time since the range's revision. Nothing is stored.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from typing import Final
 

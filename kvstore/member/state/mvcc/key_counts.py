@@ -7,8 +7,6 @@ number of keys at a time: after learn() has covered a range, count() is fast. On
 Nothing is stored, so a restart clears everything. Pure.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

@@ -9,8 +9,6 @@ always allowed, even if the prefix is above its limit. Requests per second are l
 clock (kvstore/member/api/rates.py).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

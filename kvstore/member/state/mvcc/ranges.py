@@ -9,8 +9,6 @@ A negative revision means the newest revision. In a transaction, it is treated a
 the first compaction (apply/txn.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 

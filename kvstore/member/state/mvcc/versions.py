@@ -1,7 +1,5 @@
 """Encodes and decodes the record of one version of a key, in the format that records.py describes. Pure."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -5,8 +5,6 @@ submit() takes the frames of one transaction. The caller must wait for the callb
 next transaction.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import queue

@@ -10,8 +10,6 @@ so far. The limits therefore depend only on the log entries, never on a member's
 consecutive changes. Only entire segments are removed, so members may differ in what they retain beyond the limits.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The child imports only this module and the storage code, so that it needs little memory.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Final

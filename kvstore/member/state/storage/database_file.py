@@ -1,7 +1,5 @@
 """The database as a file: copies it, replaces it, and tracks whether it can be trusted."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

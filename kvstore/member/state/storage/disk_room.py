@@ -1,8 +1,6 @@
 """Distinguishes a full disk from a failing one. A full disk causes a short write, which LMDB reports as an I/O
 error."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

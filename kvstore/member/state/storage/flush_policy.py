@@ -1,7 +1,5 @@
 """Decides when the write buffer is flushed to LMDB. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.member.state.storage import tables

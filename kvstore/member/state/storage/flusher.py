@@ -3,8 +3,6 @@
 Keyspace, Lessor, … ─► write_buffer.active_memtable ─ is_due() ─► sealed ─► backend ─► committed ─► reader
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ Each method takes the transaction through which the caller has read the table `k
 come from the same commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 

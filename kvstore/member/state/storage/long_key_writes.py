@@ -5,8 +5,6 @@ The records in trees count towards the checksum of the table `long_keys` exactly
 `keys` in a bucket. The total of the two checksums therefore does not depend on the format.
 """
 
-from __future__ import annotations
-
 from kvstore.member.state.encoding.checksums import (
     FEATURE_VERSION_KEY,
     Damaged,

@@ -1,10 +1,9 @@
 """Unmaps the database pages that were read, in a thread. The pages stay in the page cache, but no longer count as the
 member's memory. Remapping the file has the same effect, but blocks the event loop for 2 ms per 100 MiB."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
+lazy import ctypes
 
 MANY_BYTES: Final = 96 << 20
 STEP_BYTES: Final = 64 << 20
@@ -26,8 +25,6 @@ def are_many() -> bool:
 def unmap(path: str) -> None:
     """Releases the mapped pages of a file. Blocks. The file must stay mapped until this returns; otherwise, other
     memory at the same address would be discarded."""
-    import ctypes  # imported lazily, because an idle member does not need it
-
     madvise = ctypes.CDLL(None).madvise
     madvise.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
     name, size = os.fsencode(os.path.realpath(path)), os.path.getsize(path)

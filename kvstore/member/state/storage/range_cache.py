@@ -4,8 +4,6 @@ Many clients list the same keys, such as every router of a fleet or every Kubern
 second read, so a scan of a large store does not evict ranges that are in use. A cached range also serves its subranges.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ Appending the entries to a new file leaves that space behind, and fills the page
 In format 2, the copy also splits the large records that were written while the database was in format 1.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A snapshot is a single compacted LMDB file, whose meta table records the index, 
 separate read transaction, so LMDB cannot reuse the pages being copied until the snapshot is finished.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from typing import Any

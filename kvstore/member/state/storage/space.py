@@ -1,7 +1,5 @@
 """Accounts for the size of the database, and enforces --quota-backend-bytes. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

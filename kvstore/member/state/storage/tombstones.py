@@ -2,8 +2,6 @@
 revision is not known yet. place() assigns the revision to all tombstones in one step, and each record is built when it
 is read. Pure."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator

@@ -3,8 +3,6 @@ storage process imports this module.
 
 A check is the checksum of one record, and a sum is the checksum of one table (encoding/checksums.py)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

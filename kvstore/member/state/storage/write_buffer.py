@@ -9,8 +9,6 @@ for too long. These memtables have the same number, and are stored in one transa
 new memtable with the same number.
 """
 
-from __future__ import annotations
-
 import bisect
 import heapq
 from array import array

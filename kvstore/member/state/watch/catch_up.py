@@ -12,8 +12,6 @@ small range, or is a scan, which reads the history of all keys. Invariants:
      passes add only a fraction to the cost of the longest. A new pass does wait for the first turn of earlier passes.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable

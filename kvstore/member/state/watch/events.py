@@ -1,7 +1,5 @@
 """Encodes watch events, and joins them into responses that watchers share. Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import TYPE_CHECKING, Final
 

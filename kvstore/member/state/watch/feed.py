@@ -12,8 +12,6 @@ Invariants:
      arrive faster than they can be delivered.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Callable

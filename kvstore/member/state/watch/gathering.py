@@ -4,8 +4,6 @@ Clients that resume together arrive over many iterations of the event loop. A sc
 would have to be repeated for the others.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.member.state.watch.watcher import Watcher

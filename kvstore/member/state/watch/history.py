@@ -1,7 +1,5 @@
 """Reads past changes in order: either those of all keys, or only those of a few keys. Pure."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from typing import Final, Protocol

@@ -5,8 +5,6 @@ watchers over to live delivery. Each step of that hand-over first reads the late
 more response, even if the writes never stop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

@@ -19,8 +19,6 @@ partially applied. Invariants:
 There is no timer: the hub calls `wake` if a watcher starts in the past, or when a watcher's sink has room again.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

@@ -1,8 +1,6 @@
 """Finds the watchers of a key. Watchers with the same range and options form a group, for which events are encoded
 once. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING

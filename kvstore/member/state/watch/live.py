@@ -4,8 +4,6 @@ The events of a large deletion are collected in later steps. Until then, the gro
 new events, and all other groups are unaffected.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

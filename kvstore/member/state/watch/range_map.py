@@ -7,8 +7,6 @@ A key is looked up in three places, so that the lookup time does not depend on t
     match.
 """
 
-from __future__ import annotations
-
 import bisect
 from typing import Any, Final
 

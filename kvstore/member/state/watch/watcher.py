@@ -1,7 +1,5 @@
 """A watcher, and the sink that receives its events. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 

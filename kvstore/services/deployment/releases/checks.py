@@ -1,7 +1,5 @@
 """Refuses a Compose file that would harm its own site or another one. Pure. Functions raise DeployFailed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from kvstore.catalog.instance import Instance

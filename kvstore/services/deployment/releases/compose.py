@@ -1,7 +1,5 @@
 """Lets Compose render the project's files. Functions raise DeployFailed."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """What a deployment needs to know about a container. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self

@@ -12,8 +12,6 @@ File:   releases/PROJECT/TAG.json, in the directory of each host's `kvctl up`
 Value:  {"version":1,"model":{…},"local":["web"],"image_ids":{"shop:v2":"sha256:…"}}
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Reaches one host: its engine, the kvctl of its `kvctl up`, and the releases that are saved there."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

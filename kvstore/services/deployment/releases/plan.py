@@ -1,7 +1,5 @@
 """Decides what a run does, and which commands move the visitors. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace

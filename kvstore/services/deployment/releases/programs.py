@@ -1,7 +1,5 @@
 """Runs the local programs of a deployment: docker, Compose and ssh."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

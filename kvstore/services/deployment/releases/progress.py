@@ -1,7 +1,5 @@
 """Decides whether the new replicas and workers have started. Pure. Times are seconds of a monotonic clock."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

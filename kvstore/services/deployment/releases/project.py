@@ -1,7 +1,5 @@
 """Derives the roles and the hosts of a project's services from Compose's model. Pure."""
 
-from __future__ import annotations
-
 import copy
 import graphlib
 import re

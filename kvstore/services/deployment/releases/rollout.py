@@ -1,7 +1,5 @@
 """Starts, watches and removes the containers of a release on the hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import time

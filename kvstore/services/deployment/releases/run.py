@@ -1,7 +1,5 @@
 """Takes the steps of one run of `kvctl deploy`, and restores the live release after a failure."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

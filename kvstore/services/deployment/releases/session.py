@@ -1,7 +1,5 @@
 """Connects to a project's hosts, holds its lock, and reads its state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable
 

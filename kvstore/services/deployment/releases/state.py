@@ -1,7 +1,5 @@
 """What the store and the hosts say about a project at one moment, and what follows from it. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Invariant: every command is a child of the lock. The switch of a killed run therefore ends before the next run begins.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ Invariant: a path is exempt only if every way in which an application may read i
 must begin with the listed segments as it was sent, and must contain nothing by which a reading could leave them.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Reads the default gateways of this network namespace."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from ipaddress import IPv4Address, IPv6Address

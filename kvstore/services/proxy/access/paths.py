@@ -4,8 +4,6 @@ A request is routed by its path as it was sent, but many applications normalize 
 /%61dmin or /x/../admin as /admin. They differ in which steps they take, and in which order.
 """
 
-from __future__ import annotations
-
 import re
 import string
 from typing import Final

@@ -6,8 +6,6 @@ are checked first, so that other visitors get no password prompt. An exemption (
 password.
 """
 
-from __future__ import annotations
-
 import base64
 from typing import Final
 

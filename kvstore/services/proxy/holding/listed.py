@@ -1,7 +1,5 @@
 """Derives the state of each route that a service's instances list from the changes of those instances. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 from enum import Enum, auto
 from typing import Final

@@ -1,7 +1,5 @@
 """Keeps the gap of a route that has lost or changed its owner. Pure."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 

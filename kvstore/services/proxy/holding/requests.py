@@ -4,8 +4,6 @@ A held request is routed again whenever its service or the routes change. Its bo
 connection buffers anyway.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Final

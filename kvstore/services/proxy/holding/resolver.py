@@ -21,8 +21,6 @@ weight of 0. The wait ends when a new cover becomes ready. In all other cases, t
 route is held because 404 would tell clients and caches that the site does not exist.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

@@ -5,8 +5,6 @@ buffers its response even if the proxy does not read it. Above the limit, a conn
 browser would send over HTTP/1.1, not counting long polls, idle event streams and downloads whose window is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

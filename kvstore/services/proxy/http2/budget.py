@@ -5,8 +5,6 @@ Choudhury and Hahne). No stream waits for memory that another holds, so a stream
 its instance can make the others use smaller steps, but cannot stop them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ libnghttp2 resets the stream of a malformed request (see malformed.py), and ends
 resets, CONTINUATION frames or frames that need an acknowledgment.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import ngh2

@@ -1,7 +1,5 @@
 """Writes the response of an Exchange to an HTTP/2 stream."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.services.proxy.connection import Connection

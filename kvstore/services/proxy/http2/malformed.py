@@ -5,8 +5,6 @@ retry without end. The proxy therefore keeps the start of each HEADERS frame unt
 The frames are used only for the log, and never to forward anything.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from hpack import HPACKError

@@ -5,8 +5,6 @@ an invalid Content-Length. It also resets a stream whose body differs from its C
 withheld until the stream has ended, so no instance receives such a request completely.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.services.proxy.http2.codec import Field

@@ -4,8 +4,6 @@ The frames of all streams are encoded, encrypted and written together, once per 
 client does not read, nothing is encoded or decoded, so it cannot make the proxy queue replies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """An HTTP/2 stream, which the rest of the proxy treats as a client's connection with a single request."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

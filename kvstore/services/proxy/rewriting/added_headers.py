@@ -4,8 +4,6 @@ Invariants: a header that the application has sent is never changed or repeated,
 over HTTPS (RFC 6797 7.2), and no added header makes an error or one of the proxy's own responses cacheable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final

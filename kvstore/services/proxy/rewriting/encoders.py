@@ -1,7 +1,5 @@
 """Compresses bodies with zstd or gzip. The libraries are loaded on first use, because most proxies never need them."""
 
-from __future__ import annotations
-
 import functools
 import importlib.util
 from typing import ClassVar

@@ -7,8 +7,6 @@ A compressed response's strong ETag gets a suffix, as in Caddy, because a weak o
 stays in If-Range, so a client that holds a part of a compressed body never gets a range of the original.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

@@ -1,7 +1,5 @@
 """The configuration of a ProxyServer."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from dataclasses import dataclass, field

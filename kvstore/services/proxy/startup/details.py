@@ -1,8 +1,6 @@
 """Tells the supervisor what only the proxy knows, for `kvctl status`: which sites it serves even without the store,
 what their visitors get, and which instances it cannot use."""
 
-from __future__ import annotations
-
 import heapq
 import json
 

@@ -1,7 +1,5 @@
 """Finds the problems that the proxy reports to its supervisor."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

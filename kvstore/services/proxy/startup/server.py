@@ -1,7 +1,5 @@
 """Assembles the built-in proxy, and starts and stops its components in order."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -36,6 +34,8 @@ from kvstore.services.routing.setting_warnings import Setting, SettingWarnings
 from kvstore.shared.part_details import ProxyDetails
 from kvstore.shared.system import listening, local_instances, sd_notify
 from kvstore.shared.system.heartbeat import Heartbeat
+lazy from kvstore.services.proxy.plain_http import PlainHttp
+lazy from kvstore.services.proxy.status import StatusServer
 
 if TYPE_CHECKING:
     from kvstore.services.certificates.manager import CertificateManager
@@ -68,7 +68,6 @@ class ProxyServer:
         intercept_plain = None
         if (https := config.https) is not None:
             from kvstore.services.certificates import manager, plain_hosts, selection
-            from kvstore.services.proxy.plain_http import PlainHttp
 
             self._certificates = manager.CertificateManager(
                 https.secret,
@@ -227,7 +226,6 @@ class ProxyServer:
     async def _serve_status(self) -> None:
         if self._config.status_ports is None:
             return
-        from kvstore.services.proxy.status import StatusServer  # aiohttp uses much memory
 
         sockets = self._open(self._config.status_ports, takes_over=False)
         status = StatusServer(self.proxy, self._certificates.statuses if self._certificates else None)

@@ -4,8 +4,6 @@ A port forwarder accepts every connection, and closes it if the container refuse
 little until the forwarder has had time to give up. Where possible, the container's socket table decides instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.services.readiness.checks.network_probe import TcpProbe

@@ -1,7 +1,5 @@
 """Checks an instance through the gRPC health service (grpc.health.v1), on a new connection each time, without TLS."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

@@ -16,8 +16,6 @@ instance stays FAILED for hold_s and is not checked. Each further flip doubles t
 continuously ready for flip_window_s.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass

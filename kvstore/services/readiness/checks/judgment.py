@@ -4,8 +4,6 @@ The lenient judgment counts a slow or rate-limited check as a success. It also d
 instance that is in service counts as ready until it has failed for hold_s, because each flip would reload the proxies.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from kvstore.catalog.condition import Condition

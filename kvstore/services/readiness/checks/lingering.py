@@ -5,8 +5,6 @@ a reset, and the application would log a broken pipe. The check therefore closes
 discarded in the background. The same applies to a response that arrives after the check has timed out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """The base class of network checks, which explains connection failures and suggests a fix."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -13,8 +13,6 @@ Messages are accepted from the command's process group, the current user and roo
 the protocol requires.
 """
 
-from __future__ import annotations
-
 import array
 import asyncio
 import contextlib

@@ -15,8 +15,6 @@
 A probe does not raise if its check fails. It returns the reason in its Answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Passes an instance's state on to its announcer and the log, once for each change."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable

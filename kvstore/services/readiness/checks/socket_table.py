@@ -1,7 +1,5 @@
 """Reads a container's listening sockets from /proc, which needs no privilege if the container's process is visible."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -4,8 +4,6 @@ aiodocker handles Docker's contexts, TLS and SSH. A Unix socket needs none of th
 importing aiodocker and aiohttp would add a twelfth to the memory of an idle `kvctl up`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -17,6 +15,8 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 import httptools
+lazy import aiodocker
+lazy import aiohttp
 
 from kvstore.services.readiness.docker.habits import Habits, read_habits
 from kvstore.transport.tls.verification import https_context, with_rules_of_go
@@ -88,8 +88,6 @@ async def connect(url: str) -> AsyncIterator[Api]:
     if url.startswith(UNIX):
         yield Api(partial(_request_by_socket, url.removeprefix(UNIX)))
         return
-    import aiodocker
-    import aiohttp
 
     try:
         docker = aiodocker.Docker(url or None)

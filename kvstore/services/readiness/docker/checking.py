@@ -1,7 +1,5 @@
 """Decides how a container is checked. Pure."""
 
-from __future__ import annotations
-
 import re
 
 from kvstore.services.readiness.checks.probe import AND, CheckTarget, Forwarding, routed_host, split_checks

@@ -1,7 +1,5 @@
 """Indexes the route claims of all hosts, so that an announcer visits only those that concern its containers. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ Format 1 is a JSON object. Its member "crashes" maps a container's ID to the Uni
 Without the file, such a container is judged by its exit status.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Parses the engine's description of one container. Pure."""
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Iterable, Mapping

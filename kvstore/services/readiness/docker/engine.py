@@ -5,8 +5,6 @@ late or fails, and the engine is lost only if its event stream does not work. Ev
 announced, because they can run without the engine. Containers decides on the exceptions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

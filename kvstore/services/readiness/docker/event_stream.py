@@ -4,8 +4,6 @@ A connection to a partitioned host stays open, so a silent stream is replaced by
 That needs no other request, because Podman blocks even /version and /info while any container is being exported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

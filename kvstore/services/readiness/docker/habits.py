@@ -1,7 +1,5 @@
 """Describes how Podman differs from Docker, and translates the events of both into one form. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

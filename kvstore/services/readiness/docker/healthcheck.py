@@ -4,8 +4,6 @@ Docker's summary (State.Health.Status) is not enough. It stays "starting" while 
 it is "unhealthy" from a pause until the next probe passes. Docker sends an event only if a probe changes the summary.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from datetime import datetime

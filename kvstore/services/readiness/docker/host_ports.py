@@ -5,8 +5,6 @@ port, and its check passes whichever container listens there. A container that c
 the port belongs to the container that has been running longest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from kvstore.services.readiness.docker.address import ALL_ADDRESSES, Site

@@ -3,8 +3,6 @@
 The arguments are the engine's descriptions of a container (GET /containers/ID/json) and of its image.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

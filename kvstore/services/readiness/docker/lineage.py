@@ -4,8 +4,6 @@ A container's *origin* is what stays the same when the container is recreated: i
 service or else its name. The announcer records the origin in each claim that one of its containers lists.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import NamedTuple

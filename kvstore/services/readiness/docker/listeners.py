@@ -1,7 +1,5 @@
 """Observes when the applications of containers begin to listen, so that earlier HEALTHCHECK failures can be ignored."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ apart wherever a service is used by name: in DNS, in discovery, in drains and in
 Invariant: the projects of a host share a service only while the routes in their present labels connect them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from kvstore.services.readiness.docker.lineage import Listing

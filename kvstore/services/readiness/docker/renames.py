@@ -1,7 +1,5 @@
 """Carries a container's drain over to the instance ID that the container gets from `docker rename`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection
 

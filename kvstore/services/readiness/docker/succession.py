@@ -1,7 +1,5 @@
 """Records the origin of route claims, and deletes the claims of replaced containers (see lineage.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -3,8 +3,6 @@
 Such a drain has no lease, so that it outlasts restarts of the container and of the announcer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection, Iterable

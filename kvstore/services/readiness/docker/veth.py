@@ -5,8 +5,6 @@ The bridge's forwarding table maps the container's MAC address to that interface
 network namespace.
 """
 
-from __future__ import annotations
-
 import array
 import asyncio
 import contextlib

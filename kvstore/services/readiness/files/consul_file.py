@@ -7,8 +7,6 @@ Each field either has the same meaning as in Consul or is rejected. Names may al
 (`DeregisterCritical…`).
 """
 
-from __future__ import annotations
-
 import difflib
 import shlex
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Parses HCL, the language of Consul's configuration, into the same kind of syntax tree as YAML and JSON files."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from yaml import MappingNode, Node, ScalarNode, SequenceNode

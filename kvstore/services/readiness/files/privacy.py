@@ -1,7 +1,5 @@
 """Rejects a service file that seems meant to keep a site private, but would not. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.catalog.access import ALLOW_ALL, PASSWORD_ENTRY, allow_problem, plain_spelling, split_entries

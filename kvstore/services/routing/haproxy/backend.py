@@ -13,8 +13,6 @@ plans commands from the last known state, and sends them before it returns. Thes
 A *slot* is a server that the configuration has preallocated with `server-template` (plan.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

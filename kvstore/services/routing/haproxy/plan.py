@@ -21,8 +21,6 @@ soon as the server is in use. The agent check of a withdrawn instance is disable
 server out of maintenance.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass

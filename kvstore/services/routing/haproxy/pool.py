@@ -14,8 +14,6 @@ Four rules keep requests from reaching the wrong service:
 - A backend that loses a route changes its servers only afterward, because the new ones may not list that route.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

@@ -10,8 +10,6 @@ backends named kv-1, kv-2 and so on. One map holds all other state, so nothing i
 The configuration rejects hosts that contain "@" or "/", so a request can match only the first kind of entry.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 

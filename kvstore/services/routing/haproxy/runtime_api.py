@@ -4,8 +4,6 @@ Connections are short-lived. After an HAProxy reload, a persistent connection wo
 and continue to talk to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,8 +1,6 @@
 """The base class of the updaters of one backend (backend.py) and of a pool of backends (pool.py). It notices a restart
 of HAProxy, drains withdrawn servers, and checks the responses to commands."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Mapping, Sequence

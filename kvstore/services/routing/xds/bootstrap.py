@@ -3,8 +3,6 @@
 Both are JSON. Envoy accepts the file with the extension .json or .yaml.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

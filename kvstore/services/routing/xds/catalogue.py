@@ -5,8 +5,6 @@ instances would make a running Envoy drop all its endpoints. Until the first sna
 they already have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 
 from kvstore.catalog.instance import Instance

@@ -10,8 +10,6 @@ no new requests. Instances that share an address share an endpoint, because clie
 endpoint has their total weight, and drains only when all of those instances are draining.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The version of a resource is a hash of its content. All control planes with the 
 versions, and a client that reconnects after a restart of the control plane is sent only what has changed.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Iterable, Mapping

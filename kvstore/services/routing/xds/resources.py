@@ -9,8 +9,6 @@ The route configuration ALL_ROUTES routes by host and path. The listeners that u
 does not make Envoy drain any connection.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The gRPC server for xDS clients, with or without TLS."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ One task reads requests. Another task writes the replies that are due, and is wo
 instances. The writer builds the next reply only after the client has accepted the previous reply, so no queue can grow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

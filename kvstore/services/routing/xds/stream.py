@@ -9,8 +9,6 @@ There is no queue. Replies are made from the difference between the current snap
 client that reads slowly skips intermediate states, and the server uses no memory for those states.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

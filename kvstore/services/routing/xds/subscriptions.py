@@ -19,8 +19,6 @@ The reason is that a client may drop a name and subscribe to it again while a re
 forgotten the resource, and no later request would reveal this.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """kvstore/client/transport/liveness.py: when a connection counts as dead, and how calls react."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
