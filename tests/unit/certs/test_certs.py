@@ -317,7 +317,7 @@ def test_an_intermediate_ca_is_not_a_rotation(chain):
 
 def test_a_client_warns_before_and_after_its_certificate_expires(caplog, monkeypatch):
     monkeypatch.setattr(tls, "EXPIRY_CHECK_S", 0.01)
-    monkeypatch.setattr(tls, "log", logging.getLogger(__name__))  # kvctl reconfigures the package's logger
+    monkeypatch.setattr(tls, "_log", lambda: logging.getLogger(__name__))  # kvctl changes its logger
     directory = Directory(Path("certs"))
 
     async def run():

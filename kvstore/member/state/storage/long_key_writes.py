@@ -5,6 +5,9 @@ The records in trees count towards the checksum of the table `long_keys` exactly
 `keys` in a bucket. The total of the two checksums therefore does not depend on the format.
 """
 
+lazy from collections.abc import Iterator
+lazy from typing import Any
+
 from kvstore.member.state.encoding.checksums import (
     FEATURE_VERSION_KEY,
     Damaged,
@@ -40,14 +43,9 @@ from kvstore.member.state.encoding.records import (
     records_in,
 )
 
-TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Any
-
-    Changes = dict[bytes, bytes]
-    """Maps each key to its new record with the check. A bare position instead of a record removes the key, provided
-    that its newest record is at this position."""
+type Changes = dict[bytes, bytes]
+"""Maps each key to its new record with the check. A bare position instead of a record removes the key, provided
+that its newest record is at this position."""
 
 CONVERTED_KEY = b"converted"
 """The key in the meta table that marks a database in format 3 in which no bucket has several records."""

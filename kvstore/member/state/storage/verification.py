@@ -8,6 +8,8 @@ import os
 import struct
 from itertools import islice
 from time import monotonic
+lazy from collections.abc import Callable
+lazy from typing import Any
 
 import lmdb
 
@@ -44,13 +46,8 @@ from kvstore.member.state.encoding.records import (
     records_in,
 )
 
-TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
-
-    Progress = Callable[[str, int], object]
-    """A callback that receives the current activity and its progress in percent, about once per second."""
+type Progress = Callable[[str, int], object]
+"""A callback that receives the current activity and its progress in percent, about once per second."""
 
 _BATCHES_PER_COMMIT = 400
 _COMMIT_BYTES_MAX = 8 << 20
