@@ -5,7 +5,7 @@ import contextlib
 import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import batched
 from typing import Any
 
 from kvstore.client import Client
@@ -405,8 +405,7 @@ async def for_each_concurrently[Item](
     request: Callable[[Item], Coroutine[Any, Any, Any]], items: Iterable[Item]
 ) -> None:
     """Calls `request` for each item, with at most CONCURRENT_REQUESTS running concurrently."""
-    remaining = iter(items)
-    while group := list(islice(remaining, CONCURRENT_REQUESTS)):
+    for group in batched(items, CONCURRENT_REQUESTS, strict=False):
         await gathered(list(map(request, group)))
 
 

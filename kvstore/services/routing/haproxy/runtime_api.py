@@ -9,6 +9,7 @@ import os
 import socket
 import time
 from collections.abc import Sequence
+from itertools import batched
 from typing import Self
 
 from kvstore.services.routing.proxy_updater import ProxyError
@@ -49,8 +50,7 @@ class Connection:
     async def ask(self, commands: Sequence[str]) -> list[str]:
         """Sends the commands and returns one response for each."""
         answers: list[str] = []
-        for start in range(0, len(commands), COMMANDS_PER_WRITE):
-            batch = commands[start : start + COMMANDS_PER_WRITE]
+        for batch in batched(commands, COMMANDS_PER_WRITE, strict=False):
             self.send(batch)
             answers += await self.receive(len(batch))
         return answers
