@@ -9,6 +9,7 @@ MAX_HEADERS = 32
 MAX_BYTES = 8192
 """The size limit of all headers together. They are in the instance's record, which every proxy holds."""
 _HEADER = re.compile(r"([!#$%&'*+.^_`|~0-9A-Za-z-]+): (.+)")
+_URL = re.compile(r"(?:https?|wss?): //")  # a line that continues the value of the previous one
 _FRAMING = frozenset(
     "connection content-encoding content-length content-range keep-alive proxy-authenticate proxy-authorization "
     "proxy-connection te trailer transfer-encoding upgrade".split()
@@ -22,7 +23,7 @@ def headers_problem(headers: tuple[str, ...]) -> str:
             return f"{header!r} contains a line break; give each header separately, on one line"
         if not (header.isascii() and header.isprintable()):
             return f"{header!r} contains a character that is not printable ASCII; remove or percent-encode it"
-        if not (match := _HEADER.fullmatch(header)) or match[2] != match[2].strip():
+        if not (match := _HEADER.fullmatch(header)) or match[2] != match[2].strip() or _URL.match(header):
             return f"{header!r} is not a header with a value, such as 'X-Frame-Options: DENY'"
         if match[1].lower() in _FRAMING:
             return f"{match[1]} describes how a response is transferred, so it cannot be added; remove it"

@@ -451,14 +451,23 @@ class Exchange:
     async def _write_encoded(
         self, encoder: StreamEncoder, data: bytes | bytearray, is_last: bool, is_chunked: bool
     ) -> None:
-        """Compresses and writes a part of the response's body. The last part may be empty."""
-        for start in range(0, max(len(data), int(is_last)), BUFFER_BYTES):
+        """Compresses and writes a part of the response's body, as soon as this task waits for anything. Compressing
+        each small chunk by itself would make the body larger. The last part may be empty."""
+        for start in range(0, len(data), BUFFER_BYTES):
             part = data[start : start + BUFFER_BYTES]
             self._encoded_bytes += len(part)
             if self._encoded_bytes > BUFFER_BYTES:
                 self._encoded_bytes = len(part)
                 await asyncio.sleep(0)
-            encoded = encoder.encode(part, is_last and start + BUFFER_BYTES >= len(data))
+            if not encoder.pending:
+                asyncio.get_running_loop().call_soon(self._flush_encoder, encoder, False, is_chunked)
+            encoder.pending += part
+        if is_last:
+            self._flush_encoder(encoder, True, is_chunked)
+
+    def _flush_encoder(self, encoder: StreamEncoder, is_last: bool, is_chunked: bool) -> None:
+        if is_last or encoder.pending:
+            encoded = encoder.encode(is_last)
             self._client.write(chunk(encoded) if is_chunked else encoded)
 
     def _is_instance_at_fault(self, upstream: Upstream, response: Response, error: Exception) -> bool:

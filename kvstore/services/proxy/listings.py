@@ -76,9 +76,8 @@ class Listings:
         self._private_count = 0  # of the instances that have access rules
         self._stored_rules: Mapping[str, RouteRules] = {}
         self._gates: dict[str, Gate] = {}  # by route; computed on demand
-        self._last_headers: dict[
-            str, tuple[str, ...]
-        ] = {}  # of the instance that last left each listed route
+        # The headers of the instance that last left each listed route, and under None of the last one to leave at all.
+        self._last_headers: dict[str | None, tuple[str, ...]] = {}
         self.has_rules = False  # If it is False, every route is public.
 
     def set_stored_rules(self, stored: Mapping[str, RouteRules]) -> None:
@@ -107,7 +106,7 @@ class Listings:
         self.set_stored_rules(self._stored_rules)
         for instance in removed:
             if instance.headers or self._last_headers:
-                for listed in (*instance.routes, EVERY_ROUTE):
+                for listed in (None, *([EVERY_ROUTE] if instance.serves_all_routes else instance.routes)):
                     self._last_headers[listed] = instance.headers
         self._instances, self._split, self._audiences = list(instances), split, {}
         everyone = candidates(None, instances, split)
@@ -126,10 +125,12 @@ class Listings:
         audience = self.audience(route)
         if audience.candidates.instances or not self._last_headers:
             return audience.headers
-        for listed in [] if route is None else covering_routes(route):
+        if route is None:
+            return self._last_headers[None]
+        for listed in (*covering_routes(route), EVERY_ROUTE):
             if listed in self._last_headers:
                 return self._last_headers[listed]
-        return self._last_headers[EVERY_ROUTE]
+        return ()
 
     def warn_of_dispute(self) -> None:
         """Logs, once per dispute, that a request was not redirected because its instances disagree."""

@@ -1,5 +1,6 @@
 """Route options in flags, service files, labels and Python arguments, and in the stored value of an instance."""
 
+import contextlib
 import json
 from dataclasses import replace
 
@@ -127,6 +128,8 @@ def test_an_error_names_the_option(name, value, reason):
         ("X-Frame-Options=DENY", "is not a header with a value"),
         ("X-Frame-Options:", "is not a header with a value"),
         ("X Frame: DENY", "is not a header with a value"),
+        ("https://cdn.example", "is not a header with a value"),
+        ("x-frame-options: DENY, x-content-type-options: nosniff", "several headers"),
         ("A: b\rC: d", "contains a line break"),
         ("A: \u201cb\u201d", "not printable ASCII"),
         *((f"A: b{between}X-Frame-Options: DENY", "several headers") for between in (",", "; ", " ", "\\n")),
@@ -157,6 +160,25 @@ def test_a_service_file_takes_headers_as_a_mapping_a_list_or_lines(form):
     policy = "img-src data:; script-src https:;"
     [definition] = read_services(f"service: web\naddress: h:80\nheaders:{form.format(policy)}".encode())
     assert plan_of(definition, Settings(), {}).instance.headers == ("A: b", f"C: {policy}")
+
+
+def test_exemptions_are_inherited_only_with_the_password():
+    labels = {"kvstore.password": password_entry(b"team:5f0c"), "kvstore.no-password": "/api"}
+    labels |= {"kvstore.admin.route": ROUTE, "kvstore.admin.password": password_entry(b"admin:77aa")}
+    assert read_labels(labels, "kvstore.admin.").instance.access.no_password == ()
+
+
+@pytest.mark.parametrize(
+    ("path", "is_valid"), [("/a", False), ("/a/b", False), ("/a/b/c", True), ("/a/bc", True)]
+)
+def test_an_exemption_cannot_cover_a_stripped_prefix(path, is_valid):
+    fields = {"route": "shop.example/a/b", "strip-prefix": "true", "no-password": path}
+    with (
+        contextlib.nullcontext() if is_valid else pytest.raises(InvalidServiceFile, match="whole application")
+    ):
+        assert from_file(fields | {"site-password": password_entry(b"team:5f0c")}).access.no_password == (
+            path,
+        )
 
 
 def test_every_source_sets_the_same_exemptions():

@@ -1,9 +1,11 @@
 """Adds the headers of the route option `headers` to responses. Pure.
 
 Invariants: a header that the application has sent is never changed or repeated, Strict-Transport-Security is added only
-over HTTPS (RFC 6797 7.2), and no added header makes an error or one of the proxy's own responses cacheable.
+over HTTPS (RFC 6797 7.2), and no added header makes a response cacheable that is temporary or personal, or that has
+caching rules of its own.
 """
 
+import re
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
@@ -13,6 +15,8 @@ from kvstore.services.proxy.headers import SERVER, controls_caches
 from kvstore.services.proxy.messages import Response
 
 _HSTS: Final = b"strict-transport-security"
+_FORBIDS_CACHING: Final = re.compile(rb"(?i)\bno-(store|cache)\b")
+_TEMPORARY_REDIRECTS: Final = (302, 303, 307)
 
 
 class AddedHeader:
@@ -22,17 +26,22 @@ class AddedHeader:
         name, _, value = line.encode().partition(b": ")
         self.name, self.value, self.key = name, value, name.lower()
         self.controls_caches = controls_caches(self.key)
+        self.allows_caching = self.controls_caches and not _FORBIDS_CACHING.search(value)
 
 
 def add_headers(response: Response, lines: tuple[str, ...], is_https: bool) -> None:
     """Adds headers to an instance's response."""
     status = response.status
+    may_cache = status < 400 and status not in _TEMPORARY_REDIRECTS
+    for name in response.headers:
+        if name in (b"set-cookie", b"pragma") or controls_caches(name):
+            may_cache = False
     for header in [one for one in _parsed(lines) if one.key not in response.headers]:
         if header.key == _HSTS:
             applies = is_https
         else:
             # The headers of a 304 replace those that the client has stored, which may be the application's own.
-            applies = status != 304 and not (header.controls_caches and status >= 400)
+            applies = status != 304 and (may_cache or not header.allows_caching)
         if applies:
             response.on_header(header.name, header.value)
 

@@ -35,6 +35,7 @@ class StreamEncoder:
     open_count: ClassVar[int] = 0
 
     def __init__(self, coding: bytes) -> None:
+        self.pending = bytearray()  # what the next call of encode() compresses
         self._zstd = self._gzip = None
         if coding == ZSTD:
             parameter = zstd.CompressionParameter
@@ -52,8 +53,9 @@ class StreamEncoder:
         """Returns whether another encoder may be created."""
         return StreamEncoder.open_count < MAX_STREAM_ENCODERS
 
-    def encode(self, data: bytes | bytearray, is_last: bool) -> bytes:
-        """Returns the next part, from which a client can decode all of `data` without waiting for more."""
+    def encode(self, is_last: bool) -> bytes:
+        """Returns the next part, from which a client can decode all that was pending without waiting for more."""
+        data, self.pending = self.pending, bytearray()
         if (compressor := self._zstd) is not None:
             return compressor.compress(data, compressor.FLUSH_FRAME if is_last else compressor.FLUSH_BLOCK)
         assert self._gzip is not None
@@ -62,4 +64,5 @@ class StreamEncoder:
 
     def close(self) -> None:
         self._zstd = self._gzip = None
+        self.pending.clear()
         StreamEncoder.open_count -= 1

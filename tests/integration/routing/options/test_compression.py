@@ -100,6 +100,16 @@ async def test_a_stream_is_not_delayed(site, client, coding):
         assert decoder.decompress(b"".join([part async for part in parts])) == b"" and decoder.eof
 
 
+@pytest.mark.parametrize("coding", DECODERS)
+async def test_small_chunks_that_arrive_together_are_compressed_together(site, client, coding):
+    site.deploy(compress=True)
+    for start in range(0, 20_000, 10):
+        site.application.chunks.put_nowait(TEXT[start : start + 10])
+    site.application.chunks.put_nowait(None)
+    _, body = await fetch(client, "/chunks", coding)
+    assert DECODERS[coding]().decompress(body) == TEXT[:20_000] and len(body) < 10_000
+
+
 @pytest.mark.parametrize("size", [5000, 100_000])
 async def test_validators_stay_correct(site, client, size):
     site.deploy(compress=True)
@@ -148,14 +158,14 @@ async def test_a_large_response_leaves_turns_to_other_requests(site, client, mon
     site.deploy(compress=True)
     encode, turn_bytes = StreamEncoder.encode, [0]
 
-    def counting(self, data, is_last):
-        turn_bytes[-1] += len(data)
+    def counting(self, is_last):
+        turn_bytes[-1] += len(self.pending)
         asyncio.get_running_loop().call_soon(turn_bytes.append, 0)
-        return encode(self, data, is_last)
+        return encode(self, is_last)
 
     monkeypatch.setattr(StreamEncoder, "encode", counting)
     await fetch(client, f"/{len(TEXT)}")
-    assert sum(turn_bytes) == len(TEXT) and max(turn_bytes) <= BUFFER_BYTES
+    assert sum(turn_bytes) == len(TEXT) and max(turn_bytes) <= 2 * BUFFER_BYTES  # one part, and the last
 
 
 @pytest.mark.parametrize("version", ["1.1", "2"])

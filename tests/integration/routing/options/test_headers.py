@@ -59,6 +59,16 @@ async def test_errors_and_redirects_get_the_headers_but_do_not_become_cacheable(
     assert "no instance" in (await check(503)).text
 
 
+@pytest.mark.parametrize(
+    "own", [{"Expires": "0"}, {"Pragma": "no-cache"}, {"Set-Cookie": "a=1"}, {"status": 302}]
+)
+async def test_a_personal_or_temporary_response_does_not_become_cacheable(site, client, own):
+    site.deploy(headers=HEADERS)
+    assert added(await client.get("/0", params=own)) == list(HEADERS[:2])
+    site.deploy(headers=("Cache-Control: no-store",))
+    assert (await client.get("/0", params=own)).headers["Cache-Control"] == "no-store"
+
+
 async def test_a_private_site_stays_out_of_shared_caches(site, client):
     site.deploy(headers=(*HEADERS, "CDN-Cache-Control: max-age=9"), access=Access(("127.0.0.1",)))
     headers = (await client.get("/0")).headers
