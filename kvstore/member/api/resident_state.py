@@ -77,10 +77,10 @@ class ResidentState:
 
     def _used_bytes(self) -> int:
         """Returns the memory of the state, plus what the deletion of the largest lease needs beyond the memory that is
-        always left. An oversized lease does not count, because it is deleted in parts."""
+        always left. A lease that this member would not have accepted does not count, because it can end in parts."""
         resident_bytes, budget = self._machine.resident_bytes, self._budget
         if abs(resident_bytes - self._scanned_at_bytes) > budget.state // RESCAN_FRACTION:
-            room = budget.deletion(resident_bytes)
+            room = budget.leases + budget.small_deletions // 2  # Writes in flight can exceed the threshold.
             costs = map(lease_cost, self._machine.lessor.large.values())
             self._largest_cost = max([cost for cost in costs if cost <= room], default=0)
             self._scanned_at_bytes = resident_bytes

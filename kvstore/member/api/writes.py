@@ -129,14 +129,10 @@ class WritePipeline:
     ) -> Job[None]:
         payload, deletions, deletion_bytes = yield from prepare()
         if deletions:
-            # The deletion may outlast the RPC, so its identity is determined now. It runs alone, and needs no weight.
-            identity = self._guard.identity(call) if self._machine.auth.enabled else None
+            # A large deletion runs alone, so it needs no weight.
             self._delete_many(
                 Deletion(
-                    deletions,
-                    lambda finished: self._admit(call, kind, payload, finished, cost, 0, identity),
-                    lambda part, finished: self._enqueue(call, Kind.TXN, part, finished, identity, None),
-                    done,
+                    deletions, lambda finished: self._admit(call, kind, payload, finished, cost, 0), done
                 )
             )
         elif not call.cancelled:  # a client that gave up may have sent a newer write
@@ -216,17 +212,6 @@ class WritePipeline:
             if problem is not None:
                 done(problem)
                 return
-        self._enqueue(call, kind, payload, done, identity, enqueue)
-
-    def _enqueue(
-        self,
-        call: Call,
-        kind: Kind,
-        payload: bytes,
-        done: Done,
-        identity: Identity | None,
-        enqueue: Enqueue | None,
-    ) -> None:
         user = ""
         if self._machine.auth.enabled:
             try:

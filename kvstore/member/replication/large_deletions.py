@@ -19,7 +19,7 @@ from kvstore import errors, log
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
-from kvstore.member.replication.oversized_leases import is_oversized, next_part
+from kvstore.member.replication.oversized_leases import is_oversized
 from kvstore.member.replication.proposals import Done
 from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.apply.deletions import KEPT_S, Selection
@@ -36,9 +36,9 @@ class Deletion(NamedTuple):
 
     selections: list[Selection]
     propose: Callable[[Done], None]
-    propose_part: Callable[[bytes, Done], None]
-    """Proposes a transaction that deletes some keys of an oversized lease."""
     done: Done
+    propose_part: Callable[[Done], None] | None = None
+    """Proposes the next step toward deleting an oversized lease (oversized_leases.py)."""
 
 
 class _Turn:
@@ -46,13 +46,11 @@ class _Turn:
 
     def __init__(self, deletion: Deletion, finish: Done) -> None:
         self.deletion = deletion
-        self.has_deleted_keys = False
         self._finish = finish
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether the client has given up. A lease that has lost some keys is revoked nevertheless."""
-        return not self.has_deleted_keys and getattr(self.deletion.done, "is_abandoned", False)
+        return bool(getattr(self.deletion.done, "is_abandoned", False))
 
     def __call__(self, outcome: Outcome) -> None:
         self._finish(outcome)
@@ -86,26 +84,19 @@ class LargeDeletions:
         self._call_later(0.0, partial(self._continue, _Turn(self._queue[0], self._finish)))
 
     def _continue(self, turn: _Turn) -> None:
-        machine, lease_id = self._driver.machine, turn.deletion.selections[0].lease
+        selections, _, _, propose_part = turn.deletion
         if turn.is_abandoned:
             turn(errors.RequestTimeout())
-        elif is_oversized(machine, lease_id):
-            if not turn.has_deleted_keys:
-                log.warn(
-                    "deleting the keys of a lease in several revisions, because they exceed the memory limit",
-                    lease=f"{lease_id:x}",
-                )
-            turn.has_deleted_keys = True
-            turn.deletion.propose_part(next_part(machine, lease_id), partial(self._part_deleted, turn))
+        elif propose_part is not None and is_oversized(self._driver.machine, selections[0].lease):
+            propose_part(partial(self._part_deleted, turn))
         else:
-            self._prepare(turn.deletion.selections, partial(self._propose, turn))
+            self._prepare(selections, partial(self._propose, turn))
 
     def _part_deleted(self, turn: _Turn, outcome: Outcome) -> None:
         if isinstance(outcome, tuple):
             self._call_later(0.0, partial(self._continue, turn))
         else:
-            # The error may be definite, but earlier parts have taken effect.
-            turn(outcome if isinstance(outcome, errors.PermissionDenied) else errors.RequestTimeout())
+            turn(outcome)
 
     def _propose(self, turn: _Turn) -> None:
         if turn.is_abandoned:  # a client that gave up may have sent a newer write

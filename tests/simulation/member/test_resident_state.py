@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.member.commands import Kind
 from kvstore.member.state.deletion_cost import lease_cost
+from kvstore.member.state.lessor import EXPIRED
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.shared.memory_budget import MIB, MemoryBudget
 from tests.simulation.member.three_members import NO_FAULTS, ThreeMembers
@@ -95,3 +96,27 @@ def test_an_oversized_lease_blocks_nothing_and_ends_in_parts(tmp_path, ending):
     cluster.run(7.0)
     assert cluster.machine.lessor.leases() == [2] and cluster.machine.keyspace.key_count == 1
     assert cluster.machine.revision > before + 1
+
+
+def test_a_lease_that_has_lost_keys_is_not_renewed_by_the_next_leader(tmp_path):
+    cluster = Cluster(tmp_path)
+    cluster.grant(1)
+    cluster.attach_unchecked(1, names(1, 0, 160))
+    cluster.call(cluster.follower, "/etcdserverpb.Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=1))
+    while cluster.machine.keyspace.key_count == 160:
+        cluster.run(0.001)
+    cluster.leader.driver.transfer_leadership(cluster.follower.id)
+    lessor = cluster.follower.machine.lessor
+    while not lessor.leading:
+        cluster.run(0.001)
+    assert lessor.renew([1], 1e-9) == [EXPIRED]
+    cluster.run(7.0)
+    assert [reply.error for reply in cluster.replies] == [""] and cluster.machine.keyspace.key_count == 0
+
+
+def test_a_lease_slightly_above_the_threshold_blocks_no_other(tmp_path):
+    cluster = Cluster(tmp_path)
+    cluster.grant(1)
+    cluster.attach_unchecked(1, names(1, 0, 105))
+    assert BUDGET.leases < lease_cost(cluster.machine.lessor.get(1)) < cluster.machine.deletion_room()
+    assert not cluster.grant(2) and not cluster.attach(2, [b"other"])

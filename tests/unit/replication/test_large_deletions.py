@@ -36,7 +36,7 @@ class Members:
         driver = SimpleNamespace(
             member_id=member,
             node=SimpleNamespace(conf=ConfState(voters=(1, 2), learners=(3,))),
-            machine=SimpleNamespace(deletions=deletions, lessor={}),
+            machine=SimpleNamespace(deletions=deletions),
             wake=lambda: None,
         )
         return LargeDeletions(driver, self, now=lambda: self.now, call_later=self._call_later)
@@ -59,7 +59,7 @@ class Members:
 )
 def test_the_wait_for_a_slow_member_is_limited(takes_s, proposed_at):
     members, proposed = Members(*takes_s), []
-    members.first.run(Deletion(SELECTIONS, lambda done: proposed.append(members.now), None, None))
+    members.first.run(Deletion(SELECTIONS, lambda done: proposed.append(members.now), None))
     members.run()
     assert proposed == [pytest.approx(proposed_at, abs=0.01)]
     assert [[selection for selection, _ in calls] for calls in members.prepared.values()] == [SELECTIONS] * 3
@@ -72,7 +72,7 @@ def test_a_deletion_starts_when_the_previous_one_has_its_outcome():
         members._call_later(10, lambda: done(round(members.now)))
 
     for selection in SELECTIONS:
-        members.first.run(Deletion([selection], propose, None, outcomes.append))
+        members.first.run(Deletion([selection], propose, outcomes.append))
     members.run()
     assert outcomes == [11, 22, 33]
 
@@ -87,7 +87,7 @@ def test_an_abandoned_deletion_is_not_proposed_and_blocks_no_other(given_up_at):
         done((1, b""))
 
     for selection, callback in zip(SELECTIONS, callbacks):
-        members.first.run(Deletion([selection], partial(propose, selection), None, callback))
+        members.first.run(Deletion([selection], partial(propose, selection), callback))
     members._call_later(given_up_at, lambda: setattr(callbacks[1], "is_abandoned", True))
     members.run()
     assert proposed == [SELECTIONS[0], SELECTIONS[2]]

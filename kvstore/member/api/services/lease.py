@@ -14,11 +14,12 @@ from google.protobuf.message import DecodeError
 
 from kvstore import errors
 from kvstore.errors import fail, status_of
-from kvstore.member.api.context import Context, Reply
+from kvstore.member.api.context import Context, Custom, Reply
 from kvstore.member.api.writes import Prepared
 from kvstore.member.commands import Kind
 from kvstore.member.replication.lease_manager import WAITING, LeaseManager, Renewals
-from kvstore.member.replication.oversized_leases import is_oversized
+from kvstore.member.replication.oversized_leases import ENDING_VERSION, ending, is_oversized
+from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.apply.deletions import Selection
 from kvstore.member.state.auth.authorize import may_read_keys_of
 from kvstore.member.state.auth.store import Identity
@@ -29,6 +30,7 @@ from kvstore.rpc import Methods, Status, StreamCall, StreamMethod, UnaryCall
 from kvstore.shared.scheduler import Job
 
 TTL_MAX_S: Final = 9_000_000_000
+REMOVAL_POLL_S: Final = 0.05
 _ID_MIN: Final = 10**16
 """The lowest ID that the member chooses. In decimal, a lower one would also be a valid hexadecimal ID for kvctl."""
 
@@ -80,15 +82,41 @@ class LeaseService:
             return Prepared(payload, [keys], 0)
 
         done = Reply(context, call)
-        if request.ID and context.machine.deletions.is_large(keys):
-            if is_oversized(
-                context.machine, request.ID
-            ):  # A rejected revocation must not delete some of the keys.
-                context.guard.check(call, request)
+        machine = context.machine
+        if is_oversized(machine, request.ID) and not machine.cluster.members_older_than(ENDING_VERSION):
+            context.read(call, partial(self._end_oversized, call, request))
+        elif request.ID and machine.deletions.is_large(keys):
             context.writes.submit(call, Kind.LEASE_REVOKE, payload, done, prepare=prepare)
         else:
             weight = context.writes.weigh_revocation(request.ID)
             context.writes.submit(call, Kind.LEASE_REVOKE, payload, done, weight=weight)
+
+    def _end_oversized(self, call: UnaryCall, request: pb.LeaseRevokeRequest) -> None:
+        """Makes a lease expire whose keys cannot be deleted together, and responds when the leader has removed it."""
+        context = self._context
+        context.guard.check(call, request)
+        lease = context.machine.lessor.get(request.ID)
+        if lease is None:
+            raise errors.LeaseNotFound
+        grant_index = lease.grant_index
+
+        def reply_when_gone() -> None:
+            current = context.machine.lessor.get(request.ID)
+            if current is None or current.grant_index != grant_index:
+                context.reply(call)
+            elif not call.cancelled:
+                context.later(REMOVAL_POLL_S, reply_when_gone, partial(fail, call))
+
+        def ended(outcome: Outcome) -> None:
+            if isinstance(outcome, errors.NotLeader):  # The term of the command has ended.
+                self.revoke(call, request)
+            elif isinstance(outcome, errors.StoreError):
+                fail(call, outcome)
+            else:
+                reply_when_gone()
+
+        command = ending(lease, context.driver.term)
+        context.driver.enqueue(Kind.LEASE_CHECKPOINT, command, Custom(context, call, ended))
 
     def time_to_live(self, call: UnaryCall, request: pb.LeaseTimeToLiveRequest) -> None:
         # The remaining time comes from the leader. The other fields come from this member, which must first catch up.

@@ -159,8 +159,8 @@ class Deletions:
         """Returns whether there is nothing to wait for: the deletion is either prepared or not being prepared."""
         return selection not in self._preparations or self._preparations[selection].is_ready
 
-    def step(self, now: float) -> bool:
-        """Runs one step, and returns whether work remains. Must not be called while a command is partially applied."""
+    def step(self, now: float, may_await_commit: bool = True) -> bool:
+        """Runs one step, and returns whether it can continue. No command may be partially applied."""
         self._keyspace.budget.renew()
         for selection, preparation in list(self._preparations.items()):
             if not preparation.is_ready:
@@ -168,7 +168,7 @@ class Deletions:
             elif now > preparation.kept_until:
                 self._drop(selection)
         unfinished = [preparation for preparation in self._preparations.values() if not preparation.is_done]
-        if self._is_storing_too_much():
+        if may_await_commit and self._is_storing_too_much():
             unfinished = []
         if unfinished:
             # Prefer a preparation that is not ready. Under constant writes, a ready preparation always has a few keys

@@ -60,6 +60,12 @@ class Access:
         self.reads = KeyRanges(reads)
         self.writes = KeyRanges(writes)
 
+    def of_user(self, user: str) -> Access:
+        """Returns the permissions of another user with the same roles. The key ranges are shared."""
+        access = Access(user, self.roles, {})
+        access.reads, access.writes = self.reads, self.writes
+        return access
+
     def may_read(self, key: bytes, range_end: bytes = b"") -> bool:
         return self.is_root or self.reads.cover(*key_range(key, range_end))
 
@@ -86,6 +92,7 @@ class AuthStore:
         self.memory_bytes = 0  # an estimate for all users and roles
         self._record_bytes: dict[bytes, int] = {}  # the parts of memory_bytes, by LMDB key
         self._accesses: dict[str, Access] = {}
+        self._accesses_by_roles: dict[frozenset[str], Access] = {}
         self._cache_bytes_max = self._cache_bytes_left = cache_bytes_max
 
     def load(self, store: Tables) -> None:
@@ -123,9 +130,16 @@ class AuthStore:
             record = self.users.get(user)
             if record is None:
                 return None
-            if self._cache_bytes_left < 0:  # Each user has a copy of the permissions of a shared role.
+            if (
+                self._cache_bytes_left < 0
+            ):  # Each set of roles has a copy of the permissions of a shared role.
                 self._clear_cache()
-            access = self._accesses[user] = Access(user, record.user.roles, self.roles)
+            roles = frozenset(record.user.roles)
+            if (alike := self._accesses_by_roles.get(roles)) is not None:
+                access = alike.of_user(user)
+            else:
+                access = self._accesses_by_roles[roles] = Access(user, roles, self.roles)
+            self._accesses[user] = access
             self._cache_bytes_left -= access.memory_bytes
         return access
 
@@ -136,6 +150,7 @@ class AuthStore:
 
     def _clear_cache(self) -> None:
         self._accesses.clear()
+        self._accesses_by_roles.clear()
         self._cache_bytes_left = self._cache_bytes_max
 
     def holds(self, identity: Identity) -> bool:
