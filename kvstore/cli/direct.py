@@ -1,7 +1,7 @@
 """The first attempt at a command's request, on a blocking connection. Importing asyncio and the client would take
 longer than the rest of the command.
 
-The attempt uses the endpoint and the time that the client's first attempt would get. Retries, and the diagnosis of a
+The attempt uses the endpoint that the client's first attempt would use. Retries, and the diagnosis of a
 failure to connect, are left to the client.
 """
 
@@ -73,13 +73,15 @@ class Direct:
                 self._connection = BlockingConnection(endpoint, context, MAX_MESSAGE_BYTES, timeout_s)
             except OSError, ValueError, ConnectionFault:
                 continue
-            self._endpoint = endpoint
+            self._endpoint, self._is_secure = endpoint, is_secure
             return self
         raise NeedsClient
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._connection.close()
-        if self._tls_context is not None and not isinstance(error, NeedsClient):  # The client warns too.
+        if (
+            self._tls_context and self._is_secure and not isinstance(error, NeedsClient)
+        ):  # The client warns too.
             self._tls_context.warn_of_expiry()
 
     def call[Response: Message](
@@ -88,7 +90,9 @@ class Direct:
         """Logs in if necessary, and sends the request once. Raises Retry if the client would try again, and ClientError
         if it would not."""
         now, timeout_s = time.monotonic(), self._settings.command_timeout_s
-        deadline = now + attempt_timeout_s(timeout_s, write=write, is_last=len(self.endpoints) == 1)
+        # Without TLS or a login, a read gets all of the time, as in etcdctl, so that a large range can finish.
+        gets_all = self._endpoint == self.endpoints[-1] or not (self._is_secure or self._settings.user)
+        deadline = now + attempt_timeout_s(timeout_s, write=write, is_last=gets_all)
         try:
             if self._token is None:
                 self._token = self._log_in(deadline)

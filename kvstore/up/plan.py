@@ -3,7 +3,6 @@
 import marshal
 import os
 import signal
-lazy import ctypes
 
 from kvstore.up.kinds import Given
 
@@ -95,6 +94,8 @@ class Program:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def _execute(self, output: int, parent: int) -> None:
+        import ctypes  # only in the child, and before it gives up its privileges
+
         def prctl(option: int, value: int) -> None:
             ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))
 

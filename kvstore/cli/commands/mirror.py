@@ -9,11 +9,11 @@ import click
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import DURATION, INT64, Command, Settings, flag, switch
 from kvstore.cli.process import as_bytes
+from kvstore.cli.run import wait_for_server, with_client
+from kvstore.cli.signals import stopping, until_any
 from kvstore.cli.system_keys import SystemKeys, include_flag
-lazy from kvstore.cli.run import wait_for_server, with_client
-lazy from kvstore.cli.signals import stopping, until_any
-lazy from kvstore.migration.migration_stores import MigrationFailed
-lazy from kvstore.migration.mirror import Mirror
+from kvstore.migration.migration_stores import MigrationFailed
+from kvstore.migration.mirror import Mirror
 
 if TYPE_CHECKING:
     from kvstore.client import Client

@@ -105,4 +105,6 @@ def made[**Given, Of, Made](
     def wrapper(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> Made:
         return kind(call(method, self._of, *arguments, **named))
 
+    # The bare name of the result also fits the synchronous class.
+    wrapper.__signature__ = inspect.signature(method, annotation_format=Format.STRING)  # type: ignore[attr-defined]
     return wrapper

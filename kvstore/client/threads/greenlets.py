@@ -8,9 +8,6 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-lazy from gevent import get_hub, monkey
-lazy from gevent.event import Event
-
 from kvstore.client.threads import event_loop
 
 
@@ -28,6 +25,8 @@ def are_threads() -> bool:
 
 
 def _original(module: str, name: str) -> Any:
+    from gevent import monkey
+
     return monkey.get_original(module, name)
 
 
@@ -53,6 +52,9 @@ class Signal:
     """Lets a greenlet wait until a native thread calls release()."""
 
     def __init__(self) -> None:
+        from gevent import get_hub
+        from gevent.event import Event
+
         self._event = Event()
         self._watcher = get_hub().loop.async_()
         self._watcher.start(self._event.set)

@@ -12,6 +12,8 @@ import pytest
 from kvstore.cli import direct, run
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Settings
+from kvstore.client.errors import Unreachable
+from kvstore.client.rpc.caller import Caller
 from kvstore.client.rpc.methods import AUTHENTICATE, PUT, RANGE
 from kvstore.client.transport.replies import USUAL_BLOCKS, HeadReader
 from kvstore.pb import etcdserverpb_pb2 as pb
@@ -125,11 +127,39 @@ async def test_a_write_that_had_no_effect_is_sent_to_the_next_endpoint(failure):
         assert (first.connections, requests) == (1, [(PUT.path, None)])
 
 
-@pytest.mark.parametrize("failure", ["closed", "reset", pytest.param("silent", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("failure", ["closed", "reset"])
 async def test_a_read_is_repeated_at_the_next_endpoint_within_the_timeout(failure):
     async with serving(MAY_HAVE_EFFECT[failure]) as first, serving(answers) as second:
         assert await ask(first.endpoint, second.endpoint, write=False, command_timeout_s=3.0) == 5
         assert first.connections == 1
+
+
+@pytest.mark.slow
+async def test_with_a_login_a_silent_endpoint_leaves_time_for_the_next():
+    async with serving(hangs) as first, serving(recording([])) as second:
+        assert await ask(first.endpoint, second.endpoint, write=False, command_timeout_s=3.0, user="u:p") == 5
+
+
+@pytest.mark.slow
+async def test_a_plaintext_read_may_use_all_its_time_at_one_endpoint():
+    async def responds_late(peer):
+        await peer.greet()
+        stream, _, _ = await peer.request()
+        await asyncio.sleep(2.5)
+        peer.answer(stream, pb.RangeResponse(header={"revision": 7}).SerializeToString())
+
+    async with serving(responds_late) as first, serving(answers) as second:
+        assert await ask(first.endpoint, second.endpoint, write=False, command_timeout_s=4.5) == 7
+
+
+async def test_a_read_waits_for_a_member_that_restarts(monkeypatch):
+    read, reach = mock.AsyncMock(), mock.AsyncMock()
+    read.side_effect = [Unreachable("Connection refused"), pb.RangeResponse(header={"revision": 7})]
+    monkeypatch.setattr(Caller, "read", read)
+    monkeypatch.setattr(Caller, "reach", reach)
+    async with serving(MAY_HAVE_EFFECT["closed"]) as server:
+        assert await ask(server.endpoint, write=False) == 7
+    reach.assert_awaited_once()
 
 
 async def test_a_read_that_has_used_all_its_time_is_not_repeated():

@@ -18,9 +18,9 @@ from kvstore.cli.commands.route.shared import (
 )
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Settings, flag, switch
-lazy from kvstore.services.routing.host_names import with_ip_addresses
-lazy from kvstore.services.routing.route_pools import RoutePools
-lazy from kvstore.services.routing.setting_warnings import NO_ROUTE_OPTIONS, Setting, SettingWarnings
+from kvstore.services.routing.host_names import with_ip_addresses
+from kvstore.services.routing.route_pools import RoutePools
+from kvstore.services.routing.setting_warnings import NO_ROUTE_OPTIONS, Setting, SettingWarnings
 lazy from kvstore.services.routing.xds.resources import parse_listener
 lazy from kvstore.services.routing.xds.server import Tls, XdsServer
 
