@@ -267,7 +267,8 @@ class Schedule:
             stream.mark_complete()
 
     def _check_equal_state(self):
-        deadline = self.simulator.now + CATCH_UP_S
+        bytes_max = max(os.path.getsize(member.machine.database.path) for member in self._current_members())
+        deadline = self.simulator.now + CATCH_UP_S + bytes_max / self.options.snapshot_bytes_per_s
         while not self._has_caught_up():
             if self.simulator.now > deadline:
                 state = [f"n{m.id} {m.machine.applied_index}" for m in self._current_members()]
