@@ -58,8 +58,7 @@ def main(package="", python=sys.executable):
         programs = home / "venv" / "bin"
         subprocess.run([python, "-m", "venv", home / "venv"], check=True)
         environment = {"PATH": f"{programs}:{os.defpath}", "HOME": folder}
-        # The development environment has the newest protobuf, but many applications require one below 7.
-        install = [programs / "pip", "install", "--quiet", "--disable-pip-version-check", "protobuf<7"]
+        install = [programs / "pip", "install", "--quiet", "--disable-pip-version-check"]
         if package:
             subprocess.run([*install, Path(package).absolute()], cwd=home, check=True)
             is_compiled = "-none-any" not in package and bool(shutil.which("cc"))

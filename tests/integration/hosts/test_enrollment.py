@@ -84,7 +84,7 @@ async def test_a_token_permits_no_other_rpc_or_route(site):
         await site.admin.caller.write(authentication, authentication.request())
         for path in RULES.keys() - {joining.ENROLL.path}:
             with pytest.raises(aio.Unimplemented):
-                await call(site, client, replace(methods.STATUS, path=path), pb.StatusRequest())
+                await call(site, client, methods.STATUS._replace(path=path), pb.StatusRequest())
     for route, version in itertools.product(("/version", "/metrics", "/health"), ("--http1.1", "--http2")):
         assert await http_status(site.first.tls("host"), site.url + route, version) == 200
         assert await http_status(tls, site.url + route, version) in (0, 405, 415)

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from annotationlib import Format
 from inspect import isfunction, signature
 from pathlib import Path
 
@@ -21,10 +22,12 @@ def test_every_mutant_can_be_applied():
     for mutant in ALL:
         for owner, name, replacement in mutant():
             if isfunction(replacement):
-                parameters = signature(getattr(owner, name)).parameters.values()
+                parameters = signature(
+                    getattr(owner, name), annotation_format=Format.STRING
+                ).parameters.values()
                 keywords = {each.name: each for each in parameters if each.kind is each.KEYWORD_ONLY}
                 positional = [each for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
-                signature(replacement).bind(*positional, **keywords)
+                signature(replacement, annotation_format=Format.STRING).bind(*positional, **keywords)
         with mutated(mutant):
             pass
 
