@@ -19,8 +19,9 @@ from dataclasses import dataclass
 import pytest
 
 from kvstore import client as aio
-from kvstore.backup import guarded_writes, point_in_time, recover_keys
+from kvstore.backup import guarded_writes, recover_keys
 from kvstore.cli import review
+from kvstore.cli.commands.backup import archive_recover
 from kvstore.client.sync import Client
 from kvstore.testing import running_member
 from kvstore.testing.member import free_port
@@ -114,7 +115,7 @@ def on_prompt(monkeypatch):
 
 @pytest.fixture
 def no_replay(monkeypatch):
-    monkeypatch.setattr(point_in_time, "replayed", lambda *_: pytest.fail("the archive was replayed"))
+    monkeypatch.setattr(archive_recover, "replayed", lambda *_: pytest.fail("the archive was replayed"))
 
 
 def undo_arguments(output):
@@ -439,7 +440,7 @@ def test_sigterm_removes_the_temporary_copy(store, revision_before_loss, monkeyp
         assert os.listdir(tmp_path)
         signal.raise_signal(signal.SIGTERM)
 
-    monkeypatch.setattr(recover_keys, "archived_pairs", raise_sigterm)
+    monkeypatch.setattr(archive_recover, "archived_pairs", raise_sigterm)
     assert store.recover("few/", revision_before_loss, "--prefix", "--yes", "--temp-dir", tmp_path)[0] == 143
     assert os.listdir(tmp_path) == []
 
@@ -448,7 +449,7 @@ def test_full_temporary_directory(store, revision_before_loss, monkeypatch):
     def raise_disk_full(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(point_in_time, "replayed", raise_disk_full)
+    monkeypatch.setattr(archive_recover, "replayed", raise_disk_full)
     status, _, err = store.recover("few/", revision_before_loss, "--prefix", "--yes")
     assert (status, "choose another directory with --temp-dir" in err) == (1, True)
 
