@@ -16,7 +16,7 @@ from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.mvcc.read_view import ReadView
 from kvstore.pb.etcdserverpb_pb2 import DeleteRangeRequest, TxnRequest
 from kvstore.pb.mvccpb_pb2 import KeyValue
-from kvstore.shared.memory_budget import MemoryBudget
+from kvstore.shared.memory_budget import PAGE_BYTES, MemoryBudget
 from kvstore.shared.scheduler import Job
 
 PASSES_MAX: Final = 3
@@ -97,7 +97,10 @@ def _check_memory(machine: StateMachine, deletions: list[DeleteRangeRequest]) ->
                 keys += len(sizes)
                 # BYTES_PER_DELETED_KEY covers keys of up to 127 bytes, so only longer keys are decoded and counted.
                 # kv[1] is the first byte of the key's length, a varint, and exceeds 127 only for those keys.
-                key_bytes += sum([len(KeyValue.FromString(bytes(kv)).key) for kv in pairs if kv[1] > 127])
+                lengths = [len(KeyValue.FromString(bytes(kv)).key) for kv in pairs if kv[1] > 127]
+                key_bytes += sum(lengths)
+                # The tombstone of a very long key takes a page of its own in the history, and another among the keys.
+                page_bytes += 2 * PAGE_BYTES * sum([length > INLINE_BYTES_MAX // 2 for length in lengths])
                 page_bytes += 2 * sum([size for size in sizes if size <= INLINE_BYTES_MAX])
                 reply_bytes += sum(sizes) if deletion.prev_kv else 0
                 needed = deletion_cost(keys, key_bytes, page_bytes)
