@@ -9,7 +9,7 @@ COMPILED is true if the hot path was compiled to C (setup.py).
 
 from importlib.util import find_spec
 
-VERSION = "0.9.0"
+VERSION = "0.10.0"
 ETCD_VERSION = "3.7.1"
 CLUSTER_VERSION = "3.5.0"
 _spec = find_spec("kvstore.rpc")
