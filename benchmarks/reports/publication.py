@@ -48,7 +48,7 @@ absolute figures only within a row. Results can also vary by more than their ran
 Unless a row says otherwise, each cluster has three members with default settings, and members and clients share the \
 host. An *emulated host* has a network namespace, half a core and a sync time of 0.1 ms. A *floor* is the same client \
 against trivial servers that have no log and no consensus. kvstore serves *repeated* ranges from a 4 MiB cache, and \
-startup is measured after a clean shutdown."""
+startup is measured after a clean shutdown. etcd-client-py runs on Python 3.14, because it has no wheel for 3.15."""
 SUMMARY_ROWS = {
     (ROUTED, "ready to first response: built-in proxy"): "ready to first response: built-in proxy",
     (
