@@ -29,9 +29,8 @@ class RouteRules:
     lists: tuple[tuple[str, ...], ...] = ()
     passwords: tuple[str, ...] = ()
     plain_http: bool = False  # whether a password may be sent without TLS
-    no_password: tuple[
-        tuple[str, ...], ...
-    ] = ()  # A request that is in each of these lists needs no password.
+    # A request that is in each of these lists needs no password.
+    no_password: tuple[tuple[str, ...], ...] = ()
     is_stored: bool = field(default=False, compare=False)  # whether they come from the store's record
 
     @property

@@ -79,9 +79,8 @@ class Direct:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._connection.close()
-        if (
-            self._tls_context and self._is_secure and not isinstance(error, NeedsClient)
-        ):  # The client warns too.
+        # The client warns too.
+        if self._tls_context and self._is_secure and not isinstance(error, NeedsClient):
             self._tls_context.warn_of_expiry()
 
     def call[Response: Message](

@@ -304,9 +304,8 @@ class LeaseSession(Resource):
                 await self._renew_until_ended(renewals, is_in_doubt)
 
     async def _renew_until_ended(self, renewals: Renewals, is_in_doubt: bool) -> None:
-        await asyncio.sleep(
-            RETRY_S
-        )  # A block that waits for the loss exits now, and reports the loss itself.
+        # A block that waits for the loss exits now, and reports the loss itself.
+        await asyncio.sleep(RETRY_S)
         if is_in_doubt:
             log.warning("the lease %x was not renewed in time, so its keys may be deleted; retrying", self.id)
         while is_in_doubt and not self._caller.closed:

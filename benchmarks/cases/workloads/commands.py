@@ -26,9 +26,8 @@ RUNS = 7
 
 
 async def measure(bench: Bench) -> list[Figure]:
-    authority = Authority(
-        bench.folder / "commands", days=90
-    )  # kvctl warns of a certificate that expires sooner.
+    # kvctl warns of a certificate that expires sooner.
+    authority = Authority(bench.folder / "commands", days=90)
     client = authority.issue("client", cn="root")
     flags = [*authority.issue("member").flags(), f"--trusted-ca-file={authority.cert}", "--bcrypt-cost=4"]
     member = new_member("commands", authority.folder, flags, server=bench.program(KVSTORE))

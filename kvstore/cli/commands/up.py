@@ -138,9 +138,8 @@ def _prepare(
             "`kvctl host settings --archive URL`"
         )
     if is_first_start and not is_joined and (url := urlsplit(given.archive.get("url", ""))).scheme == "file":
-        require_persistent(
-            unquote(url.path)
-        )  # A host that has sites starts anyway, and reports the archive's failure.
+        # A host that has sites starts anyway, and reports the archive's failure.
+        require_persistent(unquote(url.path))
     os.environ[layout.SNAPSHOTS_VARIABLE] = _snapshot_directory(options, directory)
     launch.engine, given.connection = docker.find_engine(options["engine"]), _given_connection(settings)
     if given.connection and (is_joined or request.address or request.name or not proxy_options):

@@ -16,9 +16,8 @@ def available_bytes(groups: str = GROUPS, own: str = _OWN, meminfo: str = _MEMIN
     host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     files = [
         *group_files("", "memory.max", groups, own),
-        *group_files(
-            "", "memory.high", groups, own
-        ),  # Above it, the kernel all but stops a process without swap.
+        # Above memory.high, the kernel all but stops a process without swap.
+        *group_files("", "memory.high", groups, own),
         *group_files("memory", "memory.limit_in_bytes", groups, own),
     ]
     limits = [read_text(path).strip() for path in files]

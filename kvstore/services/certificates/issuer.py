@@ -103,9 +103,8 @@ class Issuer:
         planned_ms = float("inf")
         async with asyncio.TaskGroup() as group:
             while True:
-                if (
-                    now_ms := self._clock_ms()
-                ) < planned_ms:  # the first iteration, or the clock was set back
+                # This is the first iteration, or the clock was set back.
+                if (now_ms := self._clock_ms()) < planned_ms:
                     self.reconsider(None)
                 planned_ms = now_ms
                 self._wake.clear()

@@ -49,9 +49,8 @@ class Writes:
             # A drain must not meet a later instance with the same ID, so it is bound to the container, or else to the
             # lease. With a tag, the split outlasts a restart, and leaves OLD as a standby.
             container_id = "" if request.tag else one.container_id
-            aliases = aliases_of(one)[
-                : 2 if one.key in stored else 1
-            ]  # The address of an absent one is a guess.
+            # The address of an absent instance is a guess.
+            aliases = aliases_of(one)[: 2 if one.key in stored else 1]
             value = self._written[drain_key(one.key)] = drain_value(now_ms, aliases, switched=container_id)
             put = Op.put(drain_key(one.key), value, lease=0 if container_id else stored[one.key].lease)
             operations.append(Op.txn(_unchanged(_with_drains([one.key]), stored), [put]))

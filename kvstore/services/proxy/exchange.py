@@ -473,9 +473,8 @@ class Exchange:
     def _is_instance_at_fault(self, upstream: Upstream, response: Response, error: Exception) -> bool:
         """Returns whether an error in the middle of a response is a failure of the site."""
         is_timeout = isinstance(error, TimeoutError)
-        if _is_event_stream(
-            response
-        ):  # It has no end, and its client reconnects after a pause or a deployment.
+        # An event stream has no end, and its client reconnects after a pause or a deployment.
+        if _is_event_stream(response):
             return not is_timeout and upstream.is_listed_as_ready()
         return not isinstance(error, RequestFailed) and not (is_timeout and self._is_waiting_for_client)
 

@@ -33,9 +33,8 @@ class Audience:
         self.rotation = rotation
         has_options = may_have_options and any(instance.has_route_options for instance in chosen.instances)
         self.options = RouteOptions(service, chosen.instances, route) if has_options else None
-        self.headers = (
-            common_headers(chosen.instances) if has_options else ()
-        )  # for the proxy's own responses
+        # The headers of the proxy's own responses.
+        self.headers = common_headers(chosen.instances) if has_options else ()
 
 
 class Gate:

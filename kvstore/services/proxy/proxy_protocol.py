@@ -24,9 +24,8 @@ def take_header(buffer: bytearray) -> str | None:
     size = _header_bytes(buffer)
     if size is None:
         return None
-    if buffer.startswith(
-        _V2_LOCAL
-    ):  # The receiver must ignore the rest, which may or may not have addresses.
+    # The receiver must ignore the rest, which may or may not have addresses.
+    if buffer.startswith(_V2_LOCAL):
         del buffer[:size]
         return ""
     try:

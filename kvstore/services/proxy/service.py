@@ -324,9 +324,8 @@ class ServiceProxy:
             exchange.reject(status, text)
             return None
         refusal, now = Reject(self.service, status, text, detail), time.monotonic()
-        if (
-            tries.update_count != self._update_count
-        ):  # A successor may already be ready, even with a tried ID.
+        # A successor may already be ready, even with a tried ID.
+        if tries.update_count != self._update_count:
             return Failure(forward, refusal, now, retry_s=0.0)
         self._refusing_since = self._refusing_since or now
         return Failure(forward, refusal, self._refusing_since)

@@ -91,11 +91,8 @@ class SavedFile:
                 try:
                     self._room_bytes = await asyncio.to_thread(self._next_write())
                     self.problem = ""
-                except (
-                    OSError,
-                    MemoryError,
-                    RuntimeError,
-                ) as error:  # RuntimeError: no thread can be started
+                # RuntimeError means that no thread can be started.
+                except (OSError, MemoryError, RuntimeError) as error:
                     cause = error.strerror if isinstance(error, OSError) else repr(error)
                     if not self.problem:
                         log.warning("cannot write %s: %s; trying again", self._path, cause)
@@ -260,9 +257,8 @@ class SavedDirectory:
             for route, owner in saved["routes"].items()
         )
         rules = {}
-        for name, value in saved.get(
-            "rules", {}
-        ).items():  # Version 0.9.0 neither writes nor reads this field.
+        # Version 0.9.0 neither writes nor reads this field.
+        for name, value in saved.get("rules", {}).items():
             service, _, route = name.partition("/")
             rules[service, parse_route(route)] = decode_rules(value.encode())
         routes = routes.with_rules(rules)

@@ -41,9 +41,8 @@ async def replace_all(client: Client, files: HostFiles, old: str, authority: Aut
     kept_secrets.keep(files, old)
     kept_secrets.keep(files, new)
     archive = {}
-    with contextlib.suppress(
-        HostsError, ValueError
-    ):  # Overwritten settings must not prevent the replacement.
+    # Overwritten settings must not prevent the replacement.
+    with contextlib.suppress(HostsError, ValueError):
         archive = vault.archive(fleet, old)
     for key in set(archive.get("key", "").split()) - {NONE}:
         kept_secrets.keep(files, key)

@@ -43,18 +43,16 @@ class Facts:
     splits: dict[str, TrafficSplit] = field(default_factory=dict)  # by service
     crashes: dict[bytes, Crash] = field(default_factory=dict)  # by the key of the claim that has the note
     boot: str = ""  # Guard.boot of this host
-    stale_keys: set[bytes] = field(
-        default_factory=set
-    )  # of the instances whose address this host must not use
+    # The keys of the instances whose address this host must not use.
+    stale_keys: set[bytes] = field(default_factory=set)
     unreadable_services: set[str] = field(default_factory=set)
     certificates: Records | None = None
     is_outdated: bool = False  # whether the store has failed to confirm that the data above is current
     alarms: set[str] = field(default_factory=set)  # the kinds of the active ones
     held_count: int = 0  # the instances that the store keeps beyond their TTL
     members_behind: Sequence[KvstoreMemberBehind] = ()
-    down_endpoints: dict[str, str] = field(
-        default_factory=dict
-    )  # those that the user has named, with the error
+    # The error of each endpoint that the user has named and that is down.
+    down_endpoints: dict[str, str] = field(default_factory=dict)
     absent_hosts: Sequence[str] = ()
     snapshots: SnapshotDetails | None = None
     problems: list[str] = field(default_factory=list)

@@ -134,9 +134,8 @@ def test_a_member_that_was_filled_until_it_refused_can_delete_everything(seed):
     with limited_cluster(1) as cluster, ThreadPoolExecutor(32) as pool:
         (member,) = cluster.members
         store = Store(member, pool)
-        urllib.request.urlopen(
-            f"http://{member.endpoint}/health"
-        ).close()  # The HTTP server needs memory too.
+        # The HTTP server needs memory too.
+        urllib.request.urlopen(f"http://{member.endpoint}/health").close()
         steps, refusals = [add_keys, *random.choices(growing, k=6)], 0
         while refusals < 6:
             try:
@@ -156,9 +155,8 @@ def test_a_member_that_was_filled_until_it_refused_can_delete_everything(seed):
             (store.call, "Auth/RoleDelete", pb.AuthRoleDeleteRequest(role=name)) for name in store.roles
         ]
         random.shuffle(deletions)
-        deletions.sort(
-            key=lambda deletion: seed > 2 and deletion[0] == store.call
-        )  # Users and roles stay longest.
+        # Users and roles stay longest.
+        deletions.sort(key=lambda deletion: seed > 2 and deletion[0] == store.call)
         list(pool.map(lambda deletion: deletion[0](*deletion[1:]), deletions))
         wait_for(lambda: store.lease_count() == 0, "the expiry of all leases", timeout_s=TIMEOUT_S)
         store.restart()

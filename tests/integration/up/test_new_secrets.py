@@ -121,9 +121,8 @@ class Leak:
         site_key = keys.decrypt(stored.certificate(SITE).record.key, proxy_secret(host))
         assert site_key.public_key() == keys.decrypt(self.site_key, self.proxy_secret).public_key()
         assert stored.order(SITE).record.requested
-        stored.delete(
-            SITE.key("issued")
-        )  # Even without a site, the store names the only secret that it accepts.
+        # Even without a site, the store names the only secret that it accepts.
+        stored.delete(SITE.key("issued"))
         assert list(stored.secret_ids) == [proxy_secret(host).id]
 
         host.run("snapshot", "save", str(snapshot := host.folder / "later.db"))

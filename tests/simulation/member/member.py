@@ -214,9 +214,8 @@ class SimulatedMember:
                 scheduled_s=lambda: (0.0, 0.0),
             ),
             random=self.random,
-            first_number=first_number(
-                Random(self.simulator.now)
-            ),  # leaves the schedule's random numbers alone
+            # A separate generator leaves the schedule's random numbers alone.
+            first_number=first_number(Random(self.simulator.now)),
             machine=self.machine,
             log=DelayedLog(self._wal_writer, process, delay=self._disk_delay),
             peers=self._transport,

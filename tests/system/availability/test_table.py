@@ -51,9 +51,8 @@ async def test_a_failed_request_is_counted_and_not_repeated(problem):
         received.append(request.path)
         await asyncio.sleep(0.01)
         text, headers = f"{request.method} {request.path}", {"X-Instance": "a"}
-        if not request.path.endswith(
-            "/1"
-        ):  # The second request of each visitor fails, on a reused connection.
+        # The second request of each visitor fails, on a reused connection.
+        if not request.path.endswith("/1"):
             return web.Response(text=text, headers=headers)
         if problem == "ServerDisconnectedError":
             request.transport.close()

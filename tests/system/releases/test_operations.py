@@ -125,9 +125,8 @@ def test_the_other_guides(guided):
     guided.install("--address 10.0.0.1")
     guided.start()
     guided.run(block("backup", "snapshot save - "))
-    assert (host.folder / "backup.db").read_bytes()[16:20] == bytes.fromhex(
-        "edda0ced"
-    )  # bbolt's magic number
+    # This is bbolt's magic number.
+    assert (host.folder / "backup.db").read_bytes()[16:20] == bytes.fromhex("edda0ced")
     for words in (
         "host settings --archive file:///backup/kv",
         "snapshot save --keep 2 /tmp",

@@ -45,12 +45,8 @@ MEMBERS = ("http://10.0.0.1:2379", "http://db.example:2379")
         # DNS rebinding: a foreign name resolves to the member's address.
         ("http://evil.example:2379", "evil.example:2379", "", False),
         ("http://db.example:2379", "db.example:2379", "", True),
-        (
-            "http://10.0.0.1:2379",
-            "10.0.0.2:2379",
-            "cross-site",
-            True,
-        ),  # the page fails over to another member
+        # The page fails over to another member.
+        ("http://10.0.0.1:2379", "10.0.0.2:2379", "cross-site", True),
     ],
 )
 def test_only_web_pages_served_by_a_member_may_write(origin, host, site, allowed):

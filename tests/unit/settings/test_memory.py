@@ -21,11 +21,8 @@ HOST_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         ("5:cpu:/", {"memory/memory.limit_in_bytes": "1"}, HOST_BYTES),
         ("", {}, HOST_BYTES),
         ("0::/a", {"a/memory.max": "2000", "a/memory.high": "1000", "memory.high": "max"}, 1000),
-        (
-            "0::/",
-            {"memory.max": "max", "meminfo": "MemTotal:     131072 kB\nMemFree:  1 kB"},
-            128 << 20,
-        ),  # LXC
+        # LXC
+        ("0::/", {"memory.max": "max", "meminfo": "MemTotal:     131072 kB\nMemFree:  1 kB"}, 128 << 20),
         ("0::/", {"memory.max": "1000", "meminfo": "MemTotal:     131072 kB"}, 1000),
     ],
 )

@@ -67,9 +67,8 @@ async def test_the_round_of_an_unmanaged_host_does_not_undo_an_adoption(tmp_path
     def write_endpoints(endpoints):
         if moment == "before the write":
             adopt()
-            wait(
-                adoptions, timeout=0.3
-            )  # An adoption that did not wait for the agent would finish in this time.
+            # An adoption that did not wait for the agent would finish in this time.
+            wait(adoptions, timeout=0.3)
         HostFiles.write_endpoints(files, endpoints)
 
     follower._read, files.write_endpoints = read, write_endpoints

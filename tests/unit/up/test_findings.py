@@ -36,9 +36,8 @@ def test_a_clock_is_wrong_if_half_of_the_members_disagree(offsets_s, expected):
     members = [
         Description(f"https://m{number}", number, "", 1, each) for number, each in enumerate(offsets_s)
     ]
-    problem = clock_problem(
-        [*members, *members[-1:] * 3]
-    )  # A seed can lead to a member that is already known.
+    # A seed can lead to a member that is already known.
+    problem = clock_problem([*members, *members[-1:] * 3])
     assert expected in problem and bool(problem) == bool(expected)
 
 

@@ -359,9 +359,8 @@ class WatchStream:
             return
         access = self._access()
         if isinstance(access, PasswordChanged):
-            for watch in list(
-                self.watches.values()
-            ):  # immediately, because the hub may be about to send events
+            # This cannot wait, because the hub may be about to send events.
+            for watch in list(self.watches.values()):
                 self._remove(watch)
             # etcd's clients log in again and resume their watches only after this status.
             self._finish(Status.UNAVAILABLE, access.text)

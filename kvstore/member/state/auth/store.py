@@ -130,9 +130,8 @@ class AuthStore:
             record = self.users.get(user)
             if record is None:
                 return None
-            if (
-                self._cache_bytes_left < 0
-            ):  # Each set of roles has a copy of the permissions of a shared role.
+            # Each set of roles has a copy of the permissions of a shared role.
+            if self._cache_bytes_left < 0:
                 self._clear_cache()
             roles = frozenset(record.user.roles)
             if (alike := self._accesses_by_roles.get(roles)) is not None:

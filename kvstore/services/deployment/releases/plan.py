@@ -68,9 +68,8 @@ def choose_tag(request: Request, state: State, unix_s: float) -> str:
 
 def _rollback_tag(state: State) -> str:
     history, releases = state.history, state.settled.releases
-    if (
-        history.pending in history.releases
-    ):  # An interrupted rollback is finished, instead of going back further.
+    # An interrupted rollback is finished, instead of going back further.
+    if history.pending in history.releases:
         return history.pending
     is_abandoned = bool(history.pending) and not state.is_committed  # a canary, or an interrupted deployment
     if not (candidates := releases if is_abandoned else releases[:-1]):

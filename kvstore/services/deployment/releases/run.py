@@ -65,9 +65,8 @@ class Run:
         try:
             outcome = await self._interruptibly(self._take_steps(), session.store.reader)
         except DeployFailed as error:
-            if isinstance(
-                error, Interrupted
-            ):  # Ctrl-C has also ended the programs that were asking the hosts.
+            # Ctrl-C has also ended the programs that were asking the hosts.
+            if isinstance(error, Interrupted):
                 session.retry_hosts(names)
             raise await self._recover(error) from None
         for name in session.absent_hosts:

@@ -16,9 +16,8 @@ from kvstore.services.proxy.messages import Request
 # Dot segments, also with the blanks that Windows drops; empty segments; Java's path parameters; backslashes; escapes
 # that a second decoding would resolve; control characters; and the replacement for invalid UTF-8.
 _AMBIGUOUS: Final = re.compile(r"\.\.|/[. ]+(?:/|$)|//|[;\\%\x00-\x1f\x7f\ufffd]")
-_PATH_OVERRIDES: Final = frozenset(
-    (b"x-original-url", b"x-rewrite-url", b"x_original_url", b"x_rewrite_url")
-)  # IIS and some PHP frameworks route by these headers instead of the path.
+# IIS and some PHP frameworks route by these headers instead of the path.
+_PATH_OVERRIDES: Final = frozenset((b"x-original-url", b"x-rewrite-url", b"x_original_url", b"x_rewrite_url"))
 
 
 def is_exempt(request: Request, path: str, visitor: Visitor, lists: tuple[tuple[str, ...], ...]) -> bool:

@@ -188,9 +188,8 @@ class Http2Session(Receiver):
             return
         stream.data_received(data)
         self._uploaded_bytes += len(data)
-        if self._uploaded_bytes >= MIN_UPLOAD_BYTES * len(
-            self.streams
-        ):  # as much as separate connections need
+        # The streams must upload as much as separate connections would.
+        if self._uploaded_bytes >= MIN_UPLOAD_BYTES * len(self.streams):
             self._uploaded_bytes, now = 0, time.monotonic()
             for other in self.streams.values():
                 if other is not stream:

@@ -31,9 +31,8 @@ async def find_interface(bridge: str, ip: str, mac: str) -> str:
             for pause_s in _PAUSES_S:
                 if name:
                     break
-                udp.sendto(
-                    b"", (ip, _DISCARD_PORT)
-                )  # The bridge learns from the container's ARP or ICMP reply.
+                # The bridge learns from the container's ARP or ICMP reply.
+                udp.sendto(b"", (ip, _DISCARD_PORT))
                 await asyncio.sleep(pause_s)
                 name = _look_up(udp, bridge, address)
         if _RANDOM_NAME.fullmatch(name):

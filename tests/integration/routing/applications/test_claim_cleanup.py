@@ -106,9 +106,8 @@ async def test_exactly_the_unlisted_claims_are_deleted(service, seed, client_cou
     # With seed 0, the instances leave in the order in which they queued for the cleanup.
     for number in random.sample(numbers, 9) if seed else numbers[:9]:
         await service.stop_keeper(number)
-        await asyncio.sleep(
-            random.choice([0, 0.1])
-        )  # The change comes before or after the next cleanup's list.
+        # The change comes before or after the next cleanup's list.
+        await asyncio.sleep(random.choice([0, 0.1]))
         if random.random() < 0.5:
             await service.store(number, replace(service.instances[number], routes=()))
         else:

@@ -118,9 +118,8 @@ async def test_the_rules_outlast_their_instance_and_the_claim_until_the_route_is
     code, output = await release(env)
     assert code == 0 and "deleted the stored access rules" in output
     await until(lambda: gets(200, 200))
-    await (
-        forgetful.stop()
-    )  # Otherwise it would claim the route again after the fixture has deleted the claims.
+    # Otherwise it would claim the route again after the fixture has deleted the claims.
+    await forgetful.stop()
 
 
 async def test_a_route_without_a_claim_can_be_released(env, replicas):

@@ -59,9 +59,8 @@ async def test_a_stalled_member_hides_no_deployment():
             await until(lambda: are_listed(instances, "old"))
             await move_leader(programs, stalled, others[0])
             async with stalled_disk(programs, stalled.pid, write):
-                await move_leader(
-                    programs, *others
-                )  # A follower cannot continue without storing the new term.
+                # A follower cannot continue without storing the new term.
+                await move_leader(programs, *others)
                 await writer.put(NEW.key, encode(NEW))
                 await until(lambda: are_listed(instances, "old", "new"), "the router to move")
                 assert are_listed(captive_instances, "old")
