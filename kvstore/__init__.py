@@ -1,4 +1,4 @@
-"""kvstore routes traffic to your containers as soon as they are ready, on one host or on hundreds.
+"""kvstore is an etcd-compatible store that routes traffic to containers as soon as they are ready.
 
 Applications use kvstore.client, kvstore.discovery and kvstore.testing."""
 

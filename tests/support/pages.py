@@ -98,7 +98,7 @@ def run(page, folder, *, replaced=None, varying=(), more="", only="", endpoints=
 def run_readme(folder, variables=None):
     """Runs the README's examples, without the installation. Fails if they do not print what a reader expects.
 
-    The example that needs Docker is run by tests/system/containers/test_up.py.
+    The example that needs Docker is run by tests/system/containers/test_up.py and releases/test_one_host.py.
     """
     # The watch prints in the background, so its output goes to a file, which must be complete before the watch stops.
     replaced = {
@@ -107,7 +107,7 @@ def run_readme(folder, variables=None):
         "kill %1": "until grep -q hello-from-python events.txt; do sleep 0.1; done\n"
         "kvctl get --prefix /kvstore/routes/web/ >claims.txt; kill %1",
     }
-    _, keys, python, routed, *_ = run("README.md", folder, replaced=replaced, variables=variables)
+    _, _, keys, python, routed, *_ = run("README.md", folder, replaced=replaced, variables=variables)
     assert keys.splitlines() == ["OK", "greeting", "hello", "OK"], keys
     assert python.splitlines() == ["b'hello-from-python'"], python
     assert routed.splitlines() == ["hello-from-web"], routed

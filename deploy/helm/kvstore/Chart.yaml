@@ -1,6 +1,6 @@
 apiVersion: v2
 name: kvstore
-description: kvstore routes traffic to your containers as soon as they are ready, on one host or on hundreds.
+description: kvstore is an etcd-compatible store that routes traffic to containers as soon as they are ready.
 type: application
 version: 0.10.0
 appVersion: 0.10.0

@@ -7,8 +7,8 @@ from kvstore.member.settings.flags import FLAGS, SECTIONS, default_of
 
 WIDTH, COLUMN = 100, 36  # the line width, and the column at which the help texts start
 INTRODUCTION = """\
-kvstore routes traffic to your containers as soon as they are ready, on one host or on hundreds.
-This program runs its replicated key-value store, which implements etcd's v3 API.
+kvstore is an etcd-compatible store that routes traffic to containers as soon as they are ready.
+This program runs the replicated key-value store, which implements etcd's v3 API.
 
 Usage:
   kvstore [FLAGS]           start a member

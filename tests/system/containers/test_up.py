@@ -35,10 +35,9 @@ def hosts(tmp_path_factory):
         yield deployment
 
 
-def test_the_readme_shows_the_commands_of_the_tutorial():
-    readme_commands, readme_deployment = commands("README.md", "docker")
-    assert readme_deployment == REPLACE == commands("docs/tutorials/deploy.md", "docker")[0]
-    assert START in readme_commands and ADD_SITE.splitlines()[0] in readme_commands
+def test_the_pages_show_the_same_commands():
+    assert START in commands("README.md", "docker")[0]
+    assert commands("docs/tutorials/deploy.md", "docker")[0] == REPLACE
 
 
 def test_an_idle_host_stays_below_the_memory_limit(hosts):

@@ -9,8 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.system.containers.image import ROOT
+from tests.system.releases.conftest import remove_projects
 from tests.system.releases.hosts import UP, poll
 from tests.system.releases.site import Site
+from tools.code_blocks import blocks
 
 pytestmark = pytest.mark.timeout(400)
 deep = pytest.mark.deep
@@ -34,6 +37,28 @@ def test_a_deployment_and_its_rollback(site, server):
     assert site.migrations() == ["v1 began", "v1 ended", "v2 began", "v2 ended"]
     assert server.run(f"stat -c %a {UP}/releases/{site.name}/*") == "600"
     assert "has no earlier release" in site.deploy("", "--rollback", status=1)
+
+
+@deep
+def test_the_example_of_the_readme(server):
+    """The test's application stands in for nginx."""
+    page = blocks((ROOT / "README.md").read_text())
+    site = Site(server, [server], "shop").without("migrate", "worker")
+    site.services["web"] = {}
+    site.save()
+    (site.folder / "compose.yaml").write_text(next(one.text for one in page if one.label == "compose.yaml"))
+    for tag, version in (("1.28", "v1"), ("1.29", "v2")):
+        server.run(f"printf 'FROM shop:{version}\\nEXPOSE 8000' | docker build --tag nginx:{tag} -")
+    first, second, rollback = next(one.text for one in page if "kvctl deploy" in one.text).splitlines()
+    try:
+        server.run(first, site.folder)
+        with site.visited("v1", "v2"):
+            server.run(second, site.folder)
+            assert site.get() == "v2"
+            server.run(rollback, site.folder)
+        assert site.get() == "v1"
+    finally:
+        remove_projects(server)
 
 
 @deep
