@@ -6,7 +6,7 @@ BIN := .venv/bin
 STAMP := .venv/.installed
 # Hundreds of members and clients are started by the tests: each would compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
-# Compose would prefer the release's VERSION to the one in the tutorial's .env file.
+# The Compose files of the deployment tests would take the release's VERSION for that of their images.
 unexport VERSION
 # Tests spend a third of their time waiting for subprocesses, so there is one more worker than cores.
 WORKERS := $(shell expr $$(nproc) + 1)
