@@ -2,7 +2,7 @@
 
 bench ready-to-routed: export SERVER_PROGRAM := $(if $(PURE),,$(CURDIR)/$(COMPILED)/bin/kvstore)
 
-bench: $(MEASURED)  ## run the benchmarks (90 minutes); CASES="requests tls" selects some, PURE=1 is uncompiled, PUBLISH=1 updates docs/
+bench: $(MEASURED)  ## run the benchmarks (up to two hours); CASES="requests tls" selects some, PURE=1 is uncompiled, PUBLISH=1 updates docs/
 	$(BIN)/python -m benchmarks $(CASES) $(if $(PUBLISH),--publish)
 
 ready-to-routed: $(MEASURED) ## measure routing latency through each proxy (two minutes); the same as `make bench CASES=routed`
