@@ -102,7 +102,7 @@ def run_readme(folder, variables=None):
     """
     # The watch prints in the background, so its output goes to a file, which must be complete before the watch stops.
     replaced = {
-        INSTALL: "",
+        INSTALL: "true\n",
         "--rev 1 &": "--rev 1 >events.txt &",
         "kill %1": "until grep -q hello-from-python events.txt; do sleep 0.1; done\n"
         "kvctl get --prefix /kvstore/routes/web/ >claims.txt; kill %1",
