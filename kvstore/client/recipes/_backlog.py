@@ -40,7 +40,8 @@ class Backlog:
         self._keys = QueueKeys(to_bytes(name))
         self._prefix = self._keys.values
         self._oldest: deque[KeyValue] = deque()  # without values; other consumers may have removed some
-        self._backlog = 0  # the number of keys at the last listing
+        # The number of keys at the last listing. Mistaking a long queue for a short one would cost a second sort.
+        self._backlog = SHORT_BACKLOG + 1
 
     @staticmethod
     def _deadline(timeout_s: float | None) -> float | None:

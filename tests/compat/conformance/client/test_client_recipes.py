@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.client import Op
 from kvstore.client.errors import ClientError, LeaseLost, OutcomeUnknown
+from kvstore.client.recipes import _backlog
 from kvstore.client.rpc.methods import PUT, TXN
 from tests.support.recipes import until_queued
 from tools.launcher.waiting import until
@@ -114,6 +115,22 @@ async def test_consumers_that_read_ahead_get_each_value_once_and_in_order(client
     assert taken == list(numbers)
     with pytest.raises(TimeoutError):
         await consumers[0].get(0)
+
+
+@pytest.mark.parametrize("backlog", [9, 150])
+async def test_a_new_consumer_makes_the_store_sort_a_backlog_once(client, monkeypatch, backlog):
+    for number in range(backlog):
+        await client.put(f"jobs/{10**18 + number}", str(number))
+    sorts, first_matching = [], _backlog.first_matching
+
+    def counted(*arguments, **options):
+        sorts.append(options)
+        return first_matching(*arguments, **options)
+
+    monkeypatch.setattr(_backlog, "first_matching", counted)
+    queue, count = client.queue("jobs"), min(backlog, _backlog.BATCH_MIN)
+    assert [int(await queue.get(0)) for _ in range(count)] == list(range(count))
+    assert len(sorts) == 1
 
 
 async def test_a_priority_queue_returns_the_lowest_priority_number_first(client):
