@@ -40,7 +40,7 @@ class Backlog:
         self._keys = QueueKeys(to_bytes(name))
         self._prefix = self._keys.values
         self._oldest: deque[KeyValue] = deque()  # without values; other consumers may have removed some
-        # The number of keys at the last listing. Mistaking a long queue for a short one would cost a second sort.
+        # The number of keys at the last listing. Until the first, assume a long queue, so that it is sorted only once.
         self._backlog = SHORT_BACKLOG + 1
 
     @staticmethod
