@@ -154,7 +154,7 @@ def _warn(prefix: str, refusal: ClientError) -> None:
 async def _with_receipt(
     client: ValueClient, receipts: _Receipts, prefix: bytes, compare: Sequence[Compare], ops: Sequence[Op]
 ) -> bool:
-    lease_id = receipts.lease_id or await _grant(client, receipts)
+    lease_id = await _lease_id(client, receipts)
     try:
         receipt = receipts.free.pop()
     except IndexError:  # The key ends like that of a lock, so that no group lists it.
@@ -187,14 +187,17 @@ async def _with_receipt(
     return is_applied
 
 
-async def _grant(client: ValueClient, receipts: _Receipts) -> int:
-    async with Turn(id(receipts)):
+async def _lease_id(client: ValueClient, receipts: _Receipts) -> int:
+    """Returns the lease of the receipts, which the first call grants. Calls return in the order in which they began,
+    so that overlapping puts reach the queue in that order."""
+    async with Turn(id(receipts)) as turn:
         while not receipts.lease_id:
             try:
                 receipts.lease_id = (await client.lease_grant(TTL_S)).id
                 client.caller.scratch_lease_ids.append(receipts.lease_id)
             except OutcomeUnknown:  # A duplicate lease has no keys, and expires.
                 await _prepare_retry(client)
+        turn.admit_all()  # Otherwise a busy client would send only one transaction per iteration of its loop.
     return receipts.lease_id
 
 

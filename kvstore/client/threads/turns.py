@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Hashable
+from itertools import takewhile
 from typing import Self
 
 _queues: dict[tuple[asyncio.AbstractEventLoop, Hashable], dict[Turn, None]] = {}
@@ -17,6 +18,7 @@ class Turn:
         self._key = asyncio.get_running_loop(), subject
         self._queue: dict[Turn, None] = {}
         self._waiter: asyncio.Future[None] | None = None
+        self._is_admitted = False
 
     async def __aenter__(self) -> Self:
         await self.wait()
@@ -52,6 +54,13 @@ class Turn:
         for turn in list(self._queue):
             turn._wake()
             turn.end()
+
+    def admit_all(self) -> None:
+        """Lets all waiting tasks continue. Each keeps its place until its turn ends, so no newcomer overtakes it."""
+        latest = list(takewhile(lambda turn: not turn._is_admitted, reversed(self._queue)))
+        for turn in reversed(latest):
+            turn._is_admitted = True
+            turn._wake()
 
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():

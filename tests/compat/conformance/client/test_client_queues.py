@@ -240,6 +240,27 @@ async def test_a_closed_client_leaves_no_receipts(client, endpoint):
         assert not await client.values("__jobs/") and await client.queue("jobs").size() == count
 
 
+@pytest.mark.parametrize("puts_per_iteration", [1, 3])
+async def test_overlapping_puts_keep_their_order_while_the_lease_is_granted(
+    client, monkeypatch, puts_per_iteration
+):
+    lease, is_granted = await client.lease_grant(60), asyncio.Event()
+
+    async def grant(ttl_s):
+        await is_granted.wait()
+        return lease
+
+    monkeypatch.setattr(client, "lease_grant", grant)
+    queue, puts = client.queue("jobs"), []
+    for iteration in range(8):
+        puts += [asyncio.create_task(queue.put(str(len(puts) + n))) for n in range(puts_per_iteration)]
+        if iteration == 3:
+            is_granted.set()
+        await asyncio.sleep(0)
+    await asyncio.gather(*puts)
+    assert [int(await queue.get(0)) for _ in puts] == list(range(len(puts)))
+
+
 async def test_removed_receipts_are_replaced(client):
     queue = client.queue("jobs")
     await queue.put("1")
