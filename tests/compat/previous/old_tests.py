@@ -36,6 +36,19 @@ def import_records_from(suite, package):
         path.write_text(re.sub(pattern, rf"kvstore.{package}.\1", path.read_text()))
 
 
+def keep_kvctl_from_exiting(suite):
+    """Makes the suite run kvctl through `run()` in a build that has it, because there `main()` can end the process."""
+    path = suite / "tests/support/programs.py"
+    call = (
+        "kvctl = (lambda: start.run(start.CommandLine(list(words)))) if hasattr(start, 'run') else start.main"
+    )
+    path.write_text(
+        path.read_text().replace(
+            "from kvstore.cli.start import main as kvctl", f"from kvstore.cli import start; {call}"
+        )
+    )
+
+
 def failures(build, suite, files, *options):
     """Runs pytest in the tree `suite` on a build, and returns the IDs of the tests and modules that failed."""
     for package in PACKAGES:
@@ -72,6 +85,7 @@ def compare(old, new, area, seed, directory):
     )
     if not files:
         raise SystemExit(f"the release has no test of public interfaces in the area {area}")
+    keep_kvctl_from_exiting(suite)
     cores = len(os.sched_getaffinity(0))
     if not failures(new, suite, files, f"-n{2 * cores}", "--dist=worksteal", "--tb=no"):
         return
