@@ -105,9 +105,18 @@ class Scenario:
         await until(has_expired, "a longer lease than the consumer's has expired", 60)
         victim.send_signal(signal.SIGCONT)
 
-    async def is_drained(self):
+    async def unfinished(self):
         keys = [kv.key for kv in (await self.client.get("", prefix=True, keys_only=True)).kvs]
-        return not any(key.startswith((b"jobs/", b"__jobs/claimed/")) for key in keys)
+        return sum(key.startswith((b"jobs/", b"__jobs/claimed/")) for key in keys)
+
+    async def drain(self):
+        """Waits as long as the consumers make progress. On a busy host, the faults leave a long backlog."""
+
+        async def has_shrunk():
+            return await self.unfinished() < left
+
+        while left := await self.unfinished():
+            await until(has_shrunk, f"fewer than {left} values wait or are claimed", 60)
 
 
 @pytest.mark.slow
@@ -130,10 +139,11 @@ async def test_no_value_is_lost_or_committed_twice(cluster, client, restored, se
             getter.cancel()
             done.set()
             await asyncio.wait([getter, *producers])
+            await run.drain()
 
-            async def is_complete():
+            async def is_complete():  # The canceled get() may still be putting its value back.
                 committed = {key.removeprefix("results/") for key in await run.client.values("results/")}
-                return run.added <= {*committed, *run.received} and await run.is_drained()
+                return run.added <= {*committed, *run.received} and not await run.unfinished()
 
             await until(is_complete, "every value is delivered", 60)
             results = (await run.client.get("results/", prefix=True)).kvs
