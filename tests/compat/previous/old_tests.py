@@ -23,30 +23,33 @@ AREAS = {
     "store": "",
 }
 """A test belongs to the first area whose pattern occurs in its node ID."""
+MOVED = {
+    "kvstore.shared.instance": "kvstore.catalog.instance",
+    "kvstore.shared.routes": "kvstore.catalog.routes",
+    "kvstore.shared.shares": "kvstore.catalog.shares",
+    "kvstore.shared.system.own_ports": "kvstore.services.proxy.own_ports",
+}
+"""The internal modules that the release's selected tests import, and their names in the checkout."""
+OLD_ENTRY_POINT = "from kvstore.cli.start import main as kvctl"
+ENTRY_POINT = (
+    "from kvstore.cli import start; "
+    "kvctl = (lambda: start.run(start.CommandLine(list(words)))) if hasattr(start, 'run') else start.main"
+)
+"""The release's tests call kvctl in their own process, which the checkout's `main()` would end."""
 
 
 def area_of(test):
     return SUITES.match(test) and next(area for area, pattern in AREAS.items() if re.search(pattern, test))
 
 
-def import_records_from(suite, package):
-    """Points the suite's imports of the modules that encode keys to the package that has them in a build."""
+def adapt(suite, build):
+    """Points the suite's uses of internal names to their counterparts in a build."""
     for path in (*suite.glob("tests/**/*.py"), *suite.glob("tools/**/*.py")):
-        pattern = r"kvstore\.(?:shared|catalog)\.(instance|routes|shares)\b"
-        path.write_text(re.sub(pattern, rf"kvstore.{package}.\1", path.read_text()))
-
-
-def keep_kvctl_from_exiting(suite):
-    """Makes the suite run kvctl through `run()` in a build that has it, because there `main()` can end the process."""
-    path = suite / "tests/support/programs.py"
-    call = (
-        "kvctl = (lambda: start.run(start.CommandLine(list(words)))) if hasattr(start, 'run') else start.main"
-    )
-    path.write_text(
-        path.read_text().replace(
-            "from kvstore.cli.start import main as kvctl", f"from kvstore.cli import start; {call}"
-        )
-    )
+        source = path.read_text().replace(OLD_ENTRY_POINT, ENTRY_POINT)
+        for old, new in MOVED.items():
+            is_moved = (build.tree / f"{new.replace('.', '/')}.py").exists()
+            source = re.sub(rf"({re.escape(old)}|{re.escape(new)})\b", new if is_moved else old, source)
+        path.write_text(source)
 
 
 def failures(build, suite, files, *options):
@@ -54,7 +57,7 @@ def failures(build, suite, files, *options):
     for package in PACKAGES:
         (suite / package).unlink(missing_ok=True)
         (suite / package).symlink_to(build.tree / package)
-    import_records_from(suite, "catalog" if (build.tree / "kvstore/catalog").exists() else "shared")
+    adapt(suite, build)
     # With CI, a missing program is a failure. REQUIRE_ALL would also forbid forked members, which save minutes.
     variables = {"CI": "true", "REQUIRE_ALL": "", "TEST_SERVERS": "kvstore", "SERVER_PROGRAM": ""}
     command = [
@@ -85,7 +88,6 @@ def compare(old, new, area, seed, directory):
     )
     if not files:
         raise SystemExit(f"the release has no test of public interfaces in the area {area}")
-    keep_kvctl_from_exiting(suite)
     cores = len(os.sched_getaffinity(0))
     if not failures(new, suite, files, f"-n{2 * cores}", "--dist=worksteal", "--tb=no"):
         return
