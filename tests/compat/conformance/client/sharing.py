@@ -21,6 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from kvstore import client as aio
 from kvstore.client import sync
+from kvstore.client.recipes import _receipts
 from kvstore.discovery import Instances, announce
 
 WORKERS = 4
@@ -305,7 +306,10 @@ async def main(workers, endpoint):
             await function(workers, client, kind)
 
             async def has_no_leases(leases_before=leases_before):
-                return set(await resolve(client.leases())) <= leases_before
+                """The lease of a queue's receipts lasts until the client is closed."""
+                added = set(await resolve(client.leases())) - leases_before
+                ttls = {(await resolve(client.lease_time_to_live(each))).granted_ttl_s for each in added}
+                return ttls <= {_receipts.TTL_S}
 
             await workers.until(has_no_leases)
             print(kind, flush=True)

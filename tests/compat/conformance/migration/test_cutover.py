@@ -31,7 +31,7 @@ from kvstore.cli.main import main
 
 number, place, when = int(sys.argv.pop(1)), sys.argv.pop(1), sys.argv.pop(1)
 owner, _, name = place.rpartition(".")
-owner = pkgutil.resolve_name(f"kvstore.backup.{owner}")
+owner = pkgutil.resolve_name(f"kvstore.migration.{owner}")
 original = getattr(owner, name)
 
 async def stopping(*arguments):
