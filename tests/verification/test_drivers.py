@@ -7,6 +7,7 @@ and still exit with status 0, so each run must also report that it did some work
 import re
 import subprocess
 import sys
+import zipfile
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
@@ -165,4 +166,9 @@ def test_the_pages_of_the_site_are_built(tmp_path):
     pages = tmp_path / "site-pages"
     run_python("-m", "tools.site", tmp_path)
     run_python("-m", "tests.simulation.raft.page", tmp_path, pages / "simulator")
-    assert (pages / "index.md").stat().st_size and (pages / "simulator/code.zip").stat().st_size
+    assert (pages / "index.md").stat().st_size
+    with zipfile.ZipFile(pages / "simulator/code.zip") as code:
+        sources = {name: code.read(name) for name in code.namelist()}
+    assert "raft/raft.py" in sources
+    # Pyodide is Python 3.14, which has no lazy imports.
+    assert not [name for name, source in sources.items() if re.search(rb"(?m)^lazy ", source)]

@@ -41,6 +41,8 @@ def imported_files():
     importlib.import_module("tests.simulation.raft.page.world")
     modules = [sys.modules[name] for name in sorted(sys.modules)]
     files = [Path(module.__file__) for module in modules if getattr(module, "__file__", None)]
+    # Pyodide is Python 3.14, which cannot parse this file's lazy import. A namespace package serves as well.
+    files.remove(ROOT / "kvstore/__init__.py")
     return [file for file in files if file.is_relative_to(ROOT) and ".venv" not in file.parts]
 
 
