@@ -86,7 +86,7 @@ class Store:
 
 def keys_of(random, prefix, number):
     length = random.choice([20, 20, 100, 400, 2000])
-    return [(prefix + b"%09d" % random.randrange(10**9)).ljust(length, b"x") for _ in range(number)]
+    return [(prefix + b"%09d" % each).ljust(length, b"x") for each in random.sample(range(10**9), number)]
 
 
 def add_keys(store, random):

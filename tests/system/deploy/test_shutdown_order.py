@@ -11,7 +11,9 @@ from tools.launcher.waiting import wait_for
 
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(900)]
 PAGE = (ROOT / "docs/how-to/production.md").read_text()
-INSTALL = "\n".join(line for line in PAGE.splitlines() if line.startswith("install "))
+INSTALL = "\n".join(
+    line for line in PAGE.splitlines() if line.startswith("install ") and "deploy/systemd/" in line
+)
 STOPS = "var/lib/kvstore-up/stops"
 PROGRAM = f"""#!/usr/bin/python3
 import os, signal, socket, sys, time
