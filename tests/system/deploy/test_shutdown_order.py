@@ -18,11 +18,11 @@ STOPS = "var/lib/kvstore-up/stops"
 PROGRAM = f"""#!/usr/bin/python3
 import os, signal, socket, sys, time
 
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM, signal.SIGHUP])
 open("/{STOPS}." + sys.argv[1], "w").close()
 if address := os.environ.get("NOTIFY_SOCKET"):
     socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).sendto(b"READY=1\\nWATCHDOG_USEC=900000000", address)
-signal.sigwait([signal.SIGTERM])
+signal.sigwait([signal.SIGTERM, signal.SIGHUP])
 time.sleep(2 if sys.argv[1] == "up" else 0)
 with open("/{STOPS}", "a") as stops:
     print(sys.argv[1], file=stops)
