@@ -51,8 +51,9 @@ class FakeCall:
     def send(self, message):
         self.sent.append(message)
 
-    def send_in_parts(self, parts):
-        self.send(b"".join(parts))
+    def send_in_parts(self, *messages):
+        for parts in messages:
+            self.send(b"".join(parts))
 
     def send_all(self, messages):
         for message in messages:

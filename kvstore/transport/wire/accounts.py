@@ -69,7 +69,7 @@ class Account:
         self.holder: Holder | None = holder  # None once the account is closed
         self.held_bytes = 0  # buffers: unfinished requests and unsent responses
         # The connection sets these parts of held_bytes, which cannot be divided:
-        self.message_bytes = 0  # the largest finished gRPC message
+        self.message_bytes = 0  # the largest finished gRPC response, with all of its fragments
         self.converting_bytes = 0  # a JSON response, which grows while it is converted and written
         self.sent_bytes = 0  # an upper bound of the kernel's send queue
         self.reserved_bytes = 0  # for the copies that have not been made yet

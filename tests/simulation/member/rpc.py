@@ -101,8 +101,9 @@ class SimulatedStream:
         self._unread_bytes += len(message)
         self._schedule_read()
 
-    def send_in_parts(self, parts):
-        self.send(b"".join(parts))
+    def send_in_parts(self, *messages):
+        for parts in messages:
+            self.send(b"".join(parts))
 
     def send_all(self, messages):
         for message in messages:

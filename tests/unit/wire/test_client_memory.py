@@ -5,10 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvstore.member.api.services.watch import send_events
 from kvstore.transport.wire.accounts import SMALL_BYTES, SOCKET_BYTES, STALL_S, Account
 from kvstore.transport.wire.client_memory import ClientMemory
 from tests.support.fixtures.wire_protocol import sides  # noqa: F401
-from tests.unit.wire.peer import ECHO
+from tests.unit.wire.peer import CHAT, ECHO, Peer
 
 MIB = 1 << 20
 LIMIT = 128 * MIB
@@ -281,3 +282,11 @@ def test_a_connection_counts_its_queue_and_its_socket_until_it_closes(sides):  #
         memory.accounts.resident_bytes,
         memory.accounts.open,
     ) == (0, 0, 0, {})
+
+
+@pytest.mark.parametrize("fragment_bytes", [None, 100, MIB // 2, 2 * MIB])
+def test_the_fragments_of_a_revision_are_a_single_response(fragment_bytes):
+    peer, events = Peer(), [bytes([number]) * (MIB // 3) for number in range(20)]
+    peer.open(1, CHAT)
+    send_events(peer.service.chats[0].call, b"head", events, fragment_bytes)
+    assert peer.connection.sender.largest_bytes >= sum(map(len, events))

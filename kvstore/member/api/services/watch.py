@@ -445,11 +445,10 @@ class WatchStream:
 
 def send_events(call: StreamCall, head: bytes, parts: list[bytes], fragment_bytes: int | None) -> None:
     """Sends events in one response, or in fragments if `fragment_bytes` is set. `head` has the other fields."""
+    fragments: list[list[bytes]] = []
     if fragment_bytes is not None and len(parts) > 1:
         *fragments, parts = _fragments(parts, fragment_bytes)
-        for fragment in fragments:
-            call.send_in_parts([head + _FRAGMENT, *fragment])
-    call.send_in_parts([head, *parts])
+    call.send_in_parts(*[[head + _FRAGMENT, *fragment] for fragment in fragments], [head, *parts])
 
 
 def _fragments(parts: list[bytes], size_max: int) -> Iterator[list[bytes]]:
