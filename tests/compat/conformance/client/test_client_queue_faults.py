@@ -74,7 +74,8 @@ class Scenario:
         await until(has_grown, "consumers commit values", 60)
 
     async def kill_member(self):
-        await self.fail_member("kill", "revive")
+        # A killed member of etcd 3.5.1 can diverge from the others (etcd-io/etcd#13766).
+        await self.fail_member("kill" if self.cluster.members[0].is_kvstore else "stop", "revive")
 
     async def freeze_member(self):
         await self.fail_member("pause", "resume")
