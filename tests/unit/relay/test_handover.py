@@ -1,6 +1,4 @@
-"""A watch that has caught up gets its events and progress responses while it moves to the live source."""
-
-import asyncio
+"""A watch gets its events and progress responses while it moves from a history source to the live source."""
 
 import pytest
 
@@ -12,21 +10,34 @@ from tests.unit.relay.test_client_watch import last_response, revisions, settle,
 
 @pytest.fixture
 async def stream(store, monkeypatch):  # noqa: F811
-    """A stream whose watch has read the history up to revision 100, and looks for the live source in every step."""
+    """A stream whose watch has read the history up to revision 100. It stays there until allow_handover()."""
     monkeypatch.setattr(client_watch, "REJOIN_INTERVAL_S", 0)
-    opening = asyncio.create_task(store.connect(start_revision=99))
-    while not store.watches:  # noqa: ASYNC110 - the fake has no event for it
-        await asyncio.sleep(0)
-    store.watches[0].is_connected = False
-    return await opening
+    await store.connect()
+    store.relay.pool.sources[0].has_events_from = lambda revision: False
+    stream = await store.connect(start_revision=99)
+    assert revisions(stream) == [99, 100]
+    return stream
 
 
-async def test_a_watch_leaves_the_history_only_for_a_connected_source(store, stream):  # noqa: F811
-    live, _ = store.relay.pool.sources
-    assert revisions(stream) == [99, 100] and stream.watches[0].source is not live
-    store.watches[0].is_connected = True
+async def allow_handover(live):
+    del live.has_events_from
     await settle()
-    assert stream.watches[0].source is live
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
+@pytest.mark.parametrize("live_revision", [100, 105, 110])
+async def test_a_watch_moves_unless_the_live_source_is_disconnected_and_behind(
+    store,  # noqa: F811
+    stream,
+    is_connected,
+    live_revision,
+):
+    live, history = store.relay.pool.sources
+    store.watches[0].is_connected = is_connected
+    live._receive(WatchBatch(live_revision, []))
+    history._receive(WatchBatch(105, []))
+    await allow_handover(live)
+    assert (stream.watches[0].source is live) == (is_connected or live_revision >= 105)
 
 
 async def test_a_progress_request_is_answered_if_the_watch_moves_meanwhile(store, stream):  # noqa: F811
@@ -34,8 +45,7 @@ async def test_a_progress_request_is_answered_if_the_watch_moves_meanwhile(store
     history._receive(WatchBatch(105, []))  # Other keys have changed, which the live source has not learned.
     stream.message(WatchRequest(progress_request={}).SerializeToString())
     await settle()
-    store.watches[0].is_connected = True
-    await settle()
+    await allow_handover(live)
     assert stream.watches[0].source is live
     for source in (history, live):
         source._progress_answered.set()
