@@ -157,7 +157,6 @@ CHANGES: dict[str, Callable[[World], None]] = {
     "first member's host is off": first_member_is_off,
     "that host returns": lambda world: run_shell("ip link set m2 up"),
     "client's address changes": own_address_changes,
-    "password is changed": password_is_changed,
     "certificates are renewed": certificates_are_renewed,
     "token key is changed": key_of_tokens_is_changed,
     "host sleeps for 4 s": machine_sleeps,
@@ -165,4 +164,5 @@ CHANGES: dict[str, Callable[[World], None]] = {
     "a member's disk is full": disk_is_full,
     "file descriptors run out": no_file_descriptors,
     "all members are replaced": members_are_replaced,
+    "password is changed": password_is_changed,  # last, because some programs exit for good
 }
