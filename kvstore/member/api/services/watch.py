@@ -448,7 +448,8 @@ def send_events(call: StreamCall, head: bytes, parts: list[bytes], fragment_byte
     fragments: list[list[bytes]] = []
     if fragment_bytes is not None and len(parts) > 1:
         *fragments, parts = _fragments(parts, fragment_bytes)
-    call.send_in_parts(*[[head + _FRAGMENT, *fragment] for fragment in fragments], [head, *parts])
+    first, *further = [[head + _FRAGMENT, *fragment] for fragment in fragments] + [[head, *parts]]
+    call.send_in_parts(first, *further)
 
 
 def _fragments(parts: list[bytes], size_max: int) -> Iterator[list[bytes]]:
