@@ -5,11 +5,12 @@ import pytest
 from kvstore.client import WatchBatch
 from kvstore.pb.etcdserverpb_pb2 import WatchRequest
 from kvstore.relay import client_watch
-from tests.unit.relay.test_client_watch import last_response, revisions, settle, store  # noqa: F401
+from tests.unit.relay.watched_store import last_response, revisions, settle
+from tests.unit.relay.watched_store import store as store
 
 
 @pytest.fixture
-async def stream(store, monkeypatch):  # noqa: F811
+async def stream(store, monkeypatch):
     """A stream whose watch has read the history up to revision 100. It stays there until allow_handover()."""
     monkeypatch.setattr(client_watch, "REJOIN_INTERVAL_S", 0)
     await store.connect()
@@ -27,10 +28,7 @@ async def allow_handover(live):
 @pytest.mark.parametrize("is_connected", [False, True])
 @pytest.mark.parametrize("live_revision", [100, 105, 110])
 async def test_a_watch_moves_unless_the_live_source_is_disconnected_and_behind(
-    store,  # noqa: F811
-    stream,
-    is_connected,
-    live_revision,
+    store, stream, is_connected, live_revision
 ):
     live, history = store.relay.pool.sources
     store.watches[0].is_connected = is_connected
@@ -40,7 +38,7 @@ async def test_a_watch_moves_unless_the_live_source_is_disconnected_and_behind(
     assert (stream.watches[0].source is live) == (is_connected or live_revision >= 105)
 
 
-async def test_a_progress_request_is_answered_if_the_watch_moves_meanwhile(store, stream):  # noqa: F811
+async def test_a_progress_request_is_answered_if_the_watch_moves_meanwhile(store, stream):
     live, history = store.relay.pool.sources
     history._receive(WatchBatch(105, []))  # Other keys have changed, which the live source has not learned.
     stream.message(WatchRequest(progress_request={}).SerializeToString())
