@@ -49,7 +49,10 @@ class Host:
     async def settle(self):
         """Waits until the follower has handled all events, and has listed the containers twice more."""
         lists = self.lists
-        await until(lambda: self.lists > lists + 2 and not self._engine._inspecting)
+        await until(lambda: self.lists > lists + 2)
+        # Each list inspects the running containers again, so a slow host is never without an inspection.
+        inspections = list(self._engine._inspecting.values())
+        await until(lambda: all(inspection.done() for inspection in inspections))
 
     @contextlib.asynccontextmanager
     async def followed(self):
